@@ -1,5 +1,5 @@
-//! The program `mqnamesrv`, which `rocketctl` can also run: upstream's flags, and upstream's line
-//! on success.
+//! The `mqnamesrv` program, which `rocketctl` can also run. It accepts upstream's flags and prints
+//! upstream's `boot success` line.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -15,12 +15,12 @@ use tracing_subscriber::EnvFilter;
 
 use crate::server::NameServer;
 
-/// Routes topics to brokers. Every key of the configuration can be overridden by an environment
-/// variable: `listenPort` by `ROCKETMQ_LISTEN_PORT`.
+/// The name server, which tells clients which brokers serve a topic. Every configuration key can be
+/// overridden by an environment variable, for example `listenPort` by `ROCKETMQ_LISTEN_PORT`.
 #[derive(Parser)]
 #[command(name = "mqnamesrv", version, args_override_self = true)]
 struct NamesrvArgs {
-    /// Name server address list; accepted because upstream's launcher takes it, and ignored
+    /// Name server address list; ignored, and accepted only for compatibility with Apache RocketMQ
     #[arg(short = 'n', long = "namesrvAddr", value_name = "ADDRESSES")]
     namesrv_addr: Option<String>,
     /// Properties file with the configuration
@@ -29,20 +29,21 @@ struct NamesrvArgs {
     /// Print the effective configuration and exit
     #[arg(short = 'p', long = "printConfigItem")]
     print_config: bool,
-    /// Print every key with its meaning and exit
+    /// Print every configuration key with its description and exit
     #[arg(long)]
     keys: bool,
-    /// Exit with 0 if the server of this container runs, or else print the reason
+    /// Exit with 0 if the server in this container is running; otherwise print the reason
     #[arg(long)]
     health_check: bool,
 }
 
-/// `args` with the program's name first. Exit code: 0 done, 1 failed, 2 wrong use.
+/// Runs `mqnamesrv`. `args` begins with the program's name. The exit code is 0 on success, 1 on
+/// failure and 2 for a usage error.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     launch(args, false)
 }
 
-/// The same for `mqcontroller`, which serves no routes.
+/// Like [`main`], but runs `mqcontroller`, which serves no routes.
 pub fn controller_main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     launch(args, true)
 }
@@ -53,37 +54,42 @@ fn command(only_controller: bool) -> clap::Command {
         return command;
     }
     command.name("mqcontroller").about(
-        "Elects the masters of broker groups, and serves no routes. It takes the keys of a name \
-         server, which environment variables override: `listenPort` by `ROCKETMQ_LISTEN_PORT`",
+        "The controller, which elects the masters of broker groups and serves no routes. It accepts \
+         the name server's configuration keys, and each can be overridden by an environment \
+         variable, for example `listenPort` by `ROCKETMQ_LISTEN_PORT`",
     )
 }
 
 fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> ExitCode {
-    let line = jvm_args::read(args, installation::variable);
-    let line = match line.and_then(|line| line.expect_script(&["mqnamesrv", "mqcontroller"])) {
+    let parsed = jvm_args::read(args, installation::variable)
+        .and_then(|line| line.expect_script(&["mqnamesrv", "mqcontroller"]));
+    let line = match parsed {
         Ok(line) => line,
         Err(e) => return failed(&e),
     };
     let only_controller = only_controller || line.script == Some("mqcontroller");
+
     let matches = command(only_controller).try_get_matches_from(line.args);
-    let args = match matches.and_then(|matches| NamesrvArgs::from_arg_matches(&matches)) {
-        Ok(args) => args,
+    let options = match matches.and_then(|matches| NamesrvArgs::from_arg_matches(&matches)) {
+        Ok(options) => options,
         Err(e) => {
             let _ = e.print();
             return ExitCode::from(u8::try_from(e.exit_code()).unwrap_or(2));
         }
     };
-    if args.health_check {
+
+    if options.health_check {
         return health::check();
     }
     for warning in &line.warnings {
         eprintln!("mqnamesrv: warning: {warning}");
     }
-    if args.keys {
+    if options.keys {
         print!("{}", NamesrvConfig::key_table());
         return ExitCode::SUCCESS;
     }
-    let file = args.config_file.map(installation::resolve);
+
+    let file = options.config_file.map(installation::resolve);
     let (mut config, warnings) =
         match NamesrvConfig::load(file.as_deref(), |name| line.properties.variable(name)) {
             Ok(loaded) => loaded,
@@ -93,20 +99,13 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
         eprintln!("mqnamesrv: warning: {warning}");
     }
     config.tls_options = line.properties.tls();
-    if args.print_config {
+
+    if options.print_config {
         print!("{}", config.to_properties());
         return ExitCode::SUCCESS;
     }
-    let filter = EnvFilter::try_from_env("ROCKETMQ_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    let plain = std::env::var_os("NO_COLOR").is_some() || !std::io::stderr().is_terminal();
-    // Setting the subscriber fails when the process has one already (tests, embedding). That is
-    // fine.
-    let _ = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(!plain)
-        .with_target(false)
-        .try_init();
+
+    init_logging();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("namesrv")
@@ -115,21 +114,38 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
         Ok(runtime) => runtime,
         Err(e) => return failed(&format!("cannot start threads: {e}")),
     };
+
     match runtime.block_on(run(config, only_controller)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => failed(&e),
     }
 }
 
+/// Logs to stderr, at the level that `ROCKETMQ_LOG` sets.
+fn init_logging() {
+    let filter = EnvFilter::try_from_env("ROCKETMQ_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
+    let is_plain = std::env::var_os("NO_COLOR").is_some() || !std::io::stderr().is_terminal();
+
+    // This fails if the process already has a subscriber (tests, embedding), which is fine.
+    let _ = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(!is_plain)
+        .with_target(false)
+        .try_init();
+}
+
+/// Runs the server until the process receives `SIGTERM` or `SIGINT`.
 async fn run(
     config: NamesrvConfig,
     only_controller: bool,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    // This comes before the line of success, because a script may send the signal as soon as it
-    // reads that line.
+    // Install the handlers before printing `boot success`, because a script may send a signal as
+    // soon as it reads that line.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let kv_directory = config.kv_config_path.parent().map(storage::check_writable);
+
+    let kv_directory_check = config.kv_config_path.parent().map(storage::check_writable);
     let (name, server) = if only_controller {
         (
             "Controller Server",
@@ -138,14 +154,18 @@ async fn run(
     } else {
         ("Name Server", NameServer::start(config).await?)
     };
-    if let Some(Err(error)) = kv_directory.filter(|_| !only_controller) {
+    if let Some(Err(error)) = kv_directory_check
+        && !only_controller
+    {
         tracing::warn!("order topics and other KV entries cannot be saved, because {error}");
     }
+
     health::serve(None, server.liveness_probe());
     println!(
         "The {name} boot success. serializeType=JSON, address {}",
         server.address()
     );
+
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

@@ -1,6 +1,6 @@
-//! The controller in the name server (`enableControllerInNamesrv`). The name servers of
+//! The controller in the name server (`enableControllerInNamesrv`). The name servers in
 //! `controllerDLegerPeers` replicate the table of broker groups with Raft, and their leader elects
-//! masters as the crate `controller` decides. Routes do not depend on any of this.
+//! masters by the rules of the `controller` crate. Routing does not depend on any of this.
 //!
 //! A request stages a change in `leadership`. The thread in `raft` writes all staged changes to
 //! `log` as one entry, and `requests` responds when that is committed. A heartbeat that changes
@@ -33,7 +33,7 @@ pub use self::settings::InvalidControllerConfigKey;
 use self::state::SharedControllerLeadershipState;
 use self::transport::{ControllerRaftThreadEvent, MAX_QUEUED_MESSAGES, RaftPeerSender};
 
-/// Fewer name servers have no majority when one of them is lost.
+/// With fewer name servers than this, losing one of them loses the majority.
 const MIN_FAULT_TOLERANT_PEERS: usize = 3;
 
 /// Why the controller cannot start from its directory.
@@ -52,11 +52,11 @@ pub(crate) struct ControllerServer {
 }
 
 impl ControllerServer {
-    /// Serves `listener` until `shutdown`.
+    /// Starts the Raft thread and its senders, and serves `listener` until `shutdown` is cancelled.
     pub(crate) fn start(
         settings: ControllerSettings,
         listener: TcpListener,
-        server: &ServerConfig,
+        server_config: &ServerConfig,
         tls: &Arc<TlsContext>,
         shutdown: &CancellationToken,
     ) -> Result<Self, ControllerStartError> {
@@ -65,19 +65,22 @@ impl ControllerServer {
                 "controllerDLegerPeers has fewer than three name servers: while one of them is down, no master can be elected"
             );
         }
+
         let settings = Arc::new(settings);
         let shared = Arc::new(SharedControllerLeadershipState::new());
-        let failed = |reason: String| ControllerStartError {
+        let start_error = |reason: String| ControllerStartError {
             directory: settings.directory.clone(),
             reason,
         };
+
         let client = RemotingClient::new(ClientConfig {
             tls: Some(Arc::clone(tls)),
             ..ClientConfig::default()
         });
         let raft_client =
             client.signed_as(settings.authorized_accounts.first().cloned().map(Arc::new));
-        let (events, received) = runtime::sync::mpsc::channel();
+
+        let (events, event_receiver) = runtime::sync::mpsc::channel();
         let processor = Arc::new(ControllerRequestProcessor::new(
             Arc::clone(&settings),
             Arc::clone(&shared),
@@ -86,12 +89,13 @@ impl ControllerServer {
             client,
             shutdown.clone(),
         ));
+
         let mut outboxes = BTreeMap::new();
-        for (&id, peer) in settings
-            .peers
-            .iter()
-            .filter(|(id, _)| **id != settings.raft_id)
-        {
+        for (&id, peer) in &settings.peers {
+            if id == settings.raft_id {
+                continue;
+            }
+
             let (outbox, bodies) = mpsc::channel(MAX_QUEUED_MESSAGES);
             outboxes.insert(id, outbox);
             let sender = RaftPeerSender {
@@ -106,23 +110,13 @@ impl ControllerServer {
                 .run_until_cancelled_owned(sender.run(bodies));
             runtime::task::spawn_tracked(&processor.tasks, sending);
         }
+
         let raft = ControllerRaftDriver::open(Arc::clone(&settings), shared, outboxes)
-            .map_err(|error| failed(error.to_string()))?;
-        let thread = runtime::thread::spawn("controller", move || raft.run(&received))
-            .map_err(|error| failed(format!("cannot start a thread: {error}")))?;
-        let server = ServerConfig {
-            requires_authentication: server.requires_authentication
-                || !settings.authorized_accounts.is_empty(),
-            proxy_protocol: None,
-            ..server.clone()
-        };
-        let service = Arc::new(ControllerRemotingService(Arc::clone(&processor)));
-        let serving = serve(listener, server, service, shutdown.clone());
-        runtime::task::spawn_tracked(&processor.tasks, async move {
-            if let Err(error) = serving.await {
-                tracing::error!("the controller's listener failed: {error}");
-            }
-        });
+            .map_err(|error| start_error(error.to_string()))?;
+        let thread = runtime::thread::spawn("controller", move || raft.run(&event_receiver))
+            .map_err(|error| start_error(format!("cannot start a thread: {error}")))?;
+
+        Self::spawn_listener(listener, server_config, &settings, &processor, shutdown);
         Ok(Self {
             processor,
             raft_client,
@@ -130,17 +124,44 @@ impl ControllerServer {
         })
     }
 
-    /// Waits for everything to end, after the token of `start` was cancelled. The other name
-    /// servers see the connections close, and elect a leader at once.
+    /// Serves the controller's own port until `shutdown` is cancelled.
+    fn spawn_listener(
+        listener: TcpListener,
+        server_config: &ServerConfig,
+        settings: &ControllerSettings,
+        processor: &Arc<ControllerRequestProcessor>,
+        shutdown: &CancellationToken,
+    ) {
+        let config = ServerConfig {
+            requires_authentication: server_config.requires_authentication
+                || !settings.authorized_accounts.is_empty(),
+            proxy_protocol: None,
+            ..server_config.clone()
+        };
+
+        let service = Arc::new(ControllerRemotingService(Arc::clone(processor)));
+        let serving = serve(listener, config, service, shutdown.clone());
+        runtime::task::spawn_tracked(&processor.tasks, async move {
+            if let Err(error) = serving.await {
+                tracing::error!("the controller's listener failed: {error}");
+            }
+        });
+    }
+
+    /// Waits for all tasks and the Raft thread to end. Call it after cancelling the token that was
+    /// passed to [`Self::start`]. The other name servers see the connections close, and elect a new
+    /// leader immediately.
     pub(crate) async fn join(self) {
         let _ = self
             .processor
             .raft_thread_events
             .send(ControllerRaftThreadEvent::Stop);
+
         self.processor.tasks.close();
         self.processor.tasks.wait().await;
         self.raft_client.shutdown().await;
         self.processor.forwarding_client.shutdown().await;
+
         let joined = runtime::task::spawn_blocking(move || self.thread.join()).await;
         if !matches!(joined, Ok(Ok(()))) {
             tracing::error!("the controller's thread has failed");
@@ -149,7 +170,7 @@ impl ControllerServer {
 }
 
 impl ControllerRequestProcessor {
-    /// False after a panic of the Raft thread.
+    /// Whether the Raft thread is still running. It is not after a panic.
     pub(crate) fn is_running(&self) -> bool {
         self.raft_thread_events
             .send(ControllerRaftThreadEvent::Wake)
@@ -160,7 +181,7 @@ impl ControllerRequestProcessor {
         self.shared.add_metrics(page);
         page.counter(
             "rocketmq_controller_requests_refused",
-            "requests that were refused, because they lacked the account or a certificate",
+            "requests that were rejected because they lacked the required account or certificate",
             self.refused_requests(),
         );
     }

@@ -1,6 +1,6 @@
-//! Responses for clients that cannot reach the brokers' own addresses, for example from outside of
-//! a Kubernetes cluster. They use the port of a listener, and get other addresses of the same brokers.
-//! Brokers without such an address are left out.
+//! Responses for clients that cannot reach the brokers' registered addresses, for example from
+//! outside a Kubernetes cluster. Such clients connect to an external listener's port, and get other
+//! addresses for the same brokers. Brokers without such an address are omitted.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,26 +9,26 @@ use std::sync::Arc;
 use protocol::body::{ClusterInfo, TopicRouteData};
 use protocol::request_code as request;
 
-/// The address by which a client with this IP address reaches the only broker; `None` if that is
-/// the registered one.
+/// Returns the address at which a client with the given IP address reaches the only broker, or
+/// `None` if that is the broker's registered address.
 pub type BrokerAddressByClientIpFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
 
-/// The address that a client is told for a registered one; `None` leaves the broker out.
+/// Maps a broker's registered address to the address that a client gets. `None` omits the broker.
 pub(crate) type ExternalBrokerAddressMapper = Box<dyn Fn(&str) -> Option<String>>;
 
-/// Whom a port of the name server is for.
+/// The kind of clients that a port of the name server serves.
 #[derive(Clone)]
 pub(crate) enum NamesrvListenerAudience {
     /// Brokers, and clients that reach their registered addresses.
     Internal,
-    /// Clients of the listener with this name. They are told its addresses in
-    /// `EXTERNAL_ADDRESSES`, and change nothing.
+    /// Clients of the external listener with this name. They get that listener's addresses from
+    /// `EXTERNAL_ADDRESSES`, and cannot change anything.
     External(String),
     /// Clients that may reach the only broker through a port mapping.
     Published(BrokerAddressByClientIpFn),
 }
 
-/// The requests that the port of a listener serves. Whoever is outside changes nothing here.
+/// The requests that an external listener serves. All of them are read-only.
 pub(crate) const SERVED: [i32; 5] = [
     request::GET_ROUTEINFO_BY_TOPIC,
     request::GET_BROKER_CLUSTER_INFO,
@@ -39,15 +39,15 @@ pub(crate) const SERVED: [i32; 5] = [
 
 /// Replaces the addresses of one group. Returns whether any broker is left.
 fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &ExternalBrokerAddressMapper) -> bool {
-    let known = std::mem::take(addresses).into_iter();
-    *addresses = known
+    *addresses = std::mem::take(addresses)
+        .into_iter()
         .filter_map(|(id, address)| Some((id, mapping(&address)?)))
         .collect();
     !addresses.is_empty()
 }
 
-/// Replaces the addresses in a route. Queues of a broker that cannot be reached would only cause
-/// failed sends.
+/// Replaces the addresses in a route. It also removes the queues of unreachable brokers, because
+/// sending to them would fail.
 pub(crate) fn route(route: &mut TopicRouteData, mapping: &ExternalBrokerAddressMapper) {
     route
         .broker_datas

@@ -1,12 +1,12 @@
-//! Reads random bytes as a message or a file of a controller. The fuzzer in `tests/fuzz/` calls
-//! these functions without limit, the tests below a limited number of times.
+//! Fuzz targets that read arbitrary bytes as a controller's message or file. The fuzzer in
+//! `tests/fuzz/` runs them indefinitely, and the tests below run them a fixed number of times.
 
 use broker_raft::message::RaftPeerMessage;
 use bytes::Bytes;
 
 use crate::controller::{log, transport};
 
-/// A message that was read is written in a form that gives the same message.
+/// Checks that a message that can be decoded survives a round trip through encoding.
 pub fn controller_message(bytes: &[u8]) {
     if let Some((message, _)) = transport::decode(&Bytes::copy_from_slice(bytes)) {
         let mut written = Vec::new();
@@ -15,7 +15,8 @@ pub fn controller_message(bytes: &[u8]) {
     }
 }
 
-/// The bytes are the controller's log without its checksum. Compaction keeps its end and its table.
+/// Reads the bytes as the controller's log without its checksum, and checks that compaction
+/// preserves the log's end and its table.
 pub fn controller_log(bytes: &[u8]) {
     log::fuzz(bytes);
 }

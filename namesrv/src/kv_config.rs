@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use protocol::json;
 use serde::{Deserialize, Serialize};
 
-/// Limit of all tables together. Each change writes all of them, and a namespace must fit into one
-/// frame.
+/// The maximum size of all tables together. Each change writes all of them, and a namespace must
+/// fit into one frame.
 const MAX_BYTES: usize = 8 << 20;
-/// What an entry takes besides its texts.
+/// The overhead that is charged for each entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 64;
 
 pub type KvConfigNamespaceEntries = BTreeMap<String, String>;
@@ -46,21 +46,29 @@ pub enum KvConfigError {
     },
 }
 
+/// The size of the tables as it is charged against [`MAX_BYTES`].
 fn size(tables: &BTreeMap<String, KvConfigNamespaceEntries>) -> usize {
-    let entries = tables.values().flatten();
-    let entries = entries.map(|(key, value)| key.len() + value.len());
-    let texts = entries.chain(tables.keys().map(String::len));
-    texts.map(|bytes| ENTRY_BYTES + bytes).sum()
+    let entry_sizes = tables
+        .values()
+        .flatten()
+        .map(|(key, value)| key.len() + value.len());
+    let namespace_sizes = tables.keys().map(String::len);
+    entry_sizes
+        .chain(namespace_sizes)
+        .map(|bytes| ENTRY_BYTES + bytes)
+        .sum()
 }
 
-/// The tables; the owner adds a lock. `put` and `delete` write the file before they return.
+/// The key-value tables. The owner must provide a lock. `put` and `delete` write the file before
+/// they return.
 pub struct KvConfigManager {
     path: PathBuf,
     entries_by_namespace: BTreeMap<String, KvConfigNamespaceEntries>,
 }
 
 impl KvConfigManager {
-    /// Without a file the tables are empty. A damaged file is an error.
+    /// Loads the tables from `path`. They are empty if the file is missing. A damaged file is an
+    /// error.
     pub fn load(path: &Path) -> Result<Self, KvConfigError> {
         let tables = match std::fs::read(path) {
             Ok(bytes) if bytes.is_empty() => BTreeMap::new(),
@@ -80,6 +88,7 @@ impl KvConfigManager {
                 });
             }
         };
+
         Ok(Self {
             path: path.to_owned(),
             entries_by_namespace: tables,
@@ -102,6 +111,8 @@ impl KvConfigManager {
         next.entry(namespace.to_owned())
             .or_default()
             .insert(key.to_owned(), value.to_owned());
+
+        // Tables that are already above the limit may change as long as they do not grow.
         if size(&next) > MAX_BYTES.max(size(&self.entries_by_namespace)) {
             return Err(KvConfigError::Full);
         }
@@ -112,11 +123,13 @@ impl KvConfigManager {
         if self.get(namespace, key).is_none() {
             return Ok(());
         }
+
         let mut next = self.entries_by_namespace.clone();
         if let Some(table) = next.get_mut(namespace) {
             table.remove(key);
         }
-        // As in upstream, a namespace outlives its last entry, but not if room is short.
+
+        // As in upstream, a namespace outlives its last entry, unless space is running out.
         if size(&next) > MAX_BYTES / 2 {
             next.retain(|_, table| !table.is_empty());
         }
@@ -157,14 +170,16 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()>
         .filter(|p| !p.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
     std::fs::create_dir_all(directory)?;
+
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".tmp");
     let temporary = directory.join(name);
     let mut file = std::fs::File::create(&temporary)?;
-    // The file may contain a secret.
+    // Keep the permissions of the old file, because it may contain a secret.
     if let Ok(old) = std::fs::metadata(path) {
         file.set_permissions(old.permissions())?;
     }
+
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(&temporary, path)?;

@@ -1,10 +1,10 @@
-//! The name server: brokers register here, and clients ask which brokers serve a topic. Only the KV
-//! tables are on disk. Brokers repeat all other data every 30 seconds, and it is removed when their
-//! connection closes.
+//! The name server: brokers register here, and clients ask which brokers serve a topic. Apart from
+//! the controller's files, only the KV tables are on disk. Brokers send all other data again every
+//! 30 seconds, and it is removed when their connection closes.
 //!
-//! Name servers do not exchange routes. The tables and their rules are in [`route_info`], without
-//! sockets or clocks; the requests are served in `processor`. Only for the election of masters do
-//! they know each other, in `controller`, which has files of its own.
+//! Name servers do not exchange routes. The tables and their rules are in [`route_info`], which
+//! uses no sockets or clocks; `processor` serves the requests. Name servers talk to each other only
+//! to elect masters, in `controller`.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -24,10 +24,11 @@ impl NamesrvMetrics {
             "requests received, by code",
             &self.requests,
         );
+
         for (name, help, value) in [
             (
                 "rocketmq_namesrv_brokers",
-                "registered brokers (addresses)",
+                "registered brokers, counted by address",
                 sizes.brokers,
             ),
             (
@@ -37,7 +38,7 @@ impl NamesrvMetrics {
             ),
             (
                 "rocketmq_namesrv_groups_without_master",
-                "broker names of which no master is registered",
+                "broker groups without a registered master",
                 sizes.broker_groups_without_master,
             ),
             (
@@ -47,27 +48,29 @@ impl NamesrvMetrics {
             ),
             (
                 "rocketmq_namesrv_routes",
-                "pairs of a topic and a broker group, which maxRoutes limits",
+                "routes (pairs of a topic and a broker group); limited by maxRoutes",
                 sizes.routes,
             ),
         ] {
             page.gauge(name, help, value);
         }
+
         page.counter(
             "rocketmq_namesrv_tls_refused",
             "connections refused: failed TLS handshakes, and connections without TLS if it is required",
             tls.rejected_count(),
         );
-        let expires = tls.expires().map(|at| (MetricLabels::new(), at));
+        let expires = tls.expires().map(|expiry| (MetricLabels::new(), expiry));
         page.gauges(
             "rocketmq_namesrv_certificate_expiry_timestamp_seconds",
-            "when the first TLS certificate expires, in seconds since 1970",
+            "earliest expiry of the TLS certificates, in seconds since 1970",
             expires.into_iter().collect(),
         );
+
         let hash = vec![("hash", config_hash.to_owned())];
         page.register(
             "rocketmq_namesrv_config",
-            "hash of the file with which the process started",
+            "hash of the configuration file that the process started with",
             Info::new(hash),
         );
         page

@@ -1,6 +1,6 @@
-//! One function for each request code of the name server. It gets the decoded request and answers
-//! at once. A request that has to write a file (KV tables, configuration) does that on a blocking
-//! thread and answers from there.
+//! The name server's request handlers, one for each request code. Most get the decoded request and
+//! respond immediately. A request that writes a file (KV tables, configuration) is handled on a
+//! blocking thread, which sends the response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use config::broker::GRPC_PORT_FIELD;
+use config::namesrv::NamesrvConfig;
 use protocol::body::{
-    BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable, RegisterBrokerBody,
-    TopicList, TopicRouteData,
+    BrokerData, BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable,
+    RegisterBrokerBody, TopicList, TopicRouteData,
 };
 use protocol::command::OwnedRequestCorrelationFields;
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG, external_address_key};
@@ -31,7 +32,8 @@ use tokio::sync::Semaphore;
 use crate::controller::{ControllerRequestProcessor, is_admin_request};
 use crate::external::{self, ExternalBrokerAddressMapper, NamesrvListenerAudience};
 use crate::route_info::{
-    BrokerRegistration, BrokerUnregistration, RegistrationError, RegistrationTopicNameRange,
+    BrokerRegistration, BrokerUnregistration, RegisterBrokerResult, RegistrationError,
+    RegistrationTopicNameRange,
 };
 use crate::state::NamesrvState;
 
@@ -41,8 +43,8 @@ const ZONE_MODE: &str = "__ZONE_MODE";
 const CRC_MASK: u32 = 0x7fff_ffff;
 const FAQ: &str = "See https://rocketmq.apache.org/docs/bestPractice/06FAQ for further details.";
 
-/// Limit of the bytes of requests that wait to write a file; further requests are answered
-/// SYSTEM_BUSY.
+/// The limit on the total size of requests that wait to write a file. Further requests are rejected
+/// with `SYSTEM_BUSY`.
 pub(crate) const MAX_PENDING_WRITE_BYTES: usize = 64 * 1024 * 1024;
 /// A request counts as at least this many bytes, however short it is.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
@@ -55,8 +57,8 @@ pub(crate) struct NamesrvRequestProcessor {
     pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
 }
 
-/// With `tls.server.authPeers`, all that is served without a certificate. None of these requests
-/// changes anything.
+/// The read-only requests. With `tls.server.authPeers`, only these are served without a
+/// certificate.
 const READ_ONLY: &[i32] = &[
     request::GET_ROUTEINFO_BY_TOPIC,
     request::GET_BROKER_CLUSTER_INFO,
@@ -72,8 +74,8 @@ const READ_ONLY: &[i32] = &[
     request::GET_NAMESRV_CONFIG,
 ];
 
-/// State of one connection: whether a broker has registered through it. Closing a connection of a
-/// client then needs no search in the tables.
+/// The state of one connection. It records whether a broker has registered through it, so that
+/// closing a client's connection needs no search of the tables.
 #[derive(Default)]
 pub(crate) struct NamesrvConnectionState {
     has_registered_broker: bool,
@@ -90,12 +92,14 @@ impl RemotingService for NamesrvRequestProcessor {
         out: &mut BytesMut,
     ) {
         self.state.metrics.requests.count(request.header.code);
+
         if let Some(controller) = &self.controller
             && is_admin_request(request.header.code)
             && !self.is_external()
         {
             return controller.process(connection, None, &request, out);
         }
+
         let mut command = request.to_command();
         let reply = match self.qualify_topic(connection, &mut command) {
             Ok(()) => self.process_request(connection, local, &command),
@@ -104,6 +108,7 @@ impl RemotingService for NamesrvRequestProcessor {
                 error.to_string(),
             )),
         };
+
         if let Some(reply) = reply
             && !command.is_oneway()
         {
@@ -119,9 +124,10 @@ impl RemotingService for NamesrvRequestProcessor {
 }
 
 impl NamesrvRequestProcessor {
-    /// Replaces the topic of a client with a namespace by its qualified name. A shared topic is
-    /// served with any namespace: so a producer with an invalid one finds a broker, whose refusal
-    /// reaches the application.
+    /// Replaces the request's topic by its qualified name if the client has a namespace.
+    ///
+    /// A shared topic is served with any namespace. A producer with an invalid namespace therefore
+    /// still finds a broker, whose rejection reaches the application.
     fn qualify_topic(
         &self,
         connection: &Connection,
@@ -139,8 +145,9 @@ impl NamesrvRequestProcessor {
         let Some(topic) = command.ext("topic").filter(|topic| !is_shared_topic(topic)) else {
             return Ok(());
         };
+
         let namespace = Namespace::new(name)?;
-        let qualified = if command.code == request::GET_ROUTEINFO_BY_TOPIC {
+        let routed_topic = if command.code == request::GET_ROUTEINFO_BY_TOPIC {
             let routes = self.state.routes.read();
             // Clients find the brokers of a cluster through its name, and through its reply topic.
             let cluster = topic.strip_suffix(REPLY_TOPIC_SUFFIX).unwrap_or(topic);
@@ -151,59 +158,57 @@ impl NamesrvRequestProcessor {
         } else {
             None
         };
-        let qualified = qualified.unwrap_or_else(|| namespace.qualify_topic(topic, None));
+
+        let qualified = routed_topic.unwrap_or_else(|| namespace.qualify_topic(topic, None));
         command.ext_fields.insert("topic".to_owned(), qualified);
         Ok(())
     }
 
-    /// Returns `None` when the response is sent later.
+    /// Returns the error response if this port or this peer may not use the request `code`.
+    fn rejection(&self, connection: &Connection, code: i32) -> Option<RemotingCommand> {
+        if self.is_external() && !external::SERVED.contains(&code) {
+            return Some(RemotingCommand::error(
+                response::NO_PERMISSION,
+                "this port only tells clients where topics are",
+            ));
+        }
+
+        // A controller would already have taken these requests.
+        if is_admin_request(code) {
+            return Some(RemotingCommand::error(
+                response::REQUEST_CODE_NOT_SUPPORTED,
+                "this name server has no controller (enableControllerInNamesrv=false)",
+            ));
+        }
+
+        let needs_certificate = !READ_ONLY.contains(&code) && self.state.tls.checks_peers();
+        if needs_certificate && !connection.is_certified() {
+            return Some(RemotingCommand::error(
+                response::NO_PERMISSION,
+                "this request needs a client certificate, because the name server has tls.server.authPeers=true",
+            ));
+        }
+        None
+    }
+
+    /// Passes a request to its handler. Returns `None` if the response is sent later.
     fn process_request(
         &self,
         connection: &Arc<Connection>,
         local: &mut NamesrvConnectionState,
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
-        if self.is_external() && !external::SERVED.contains(&command.code) {
-            return Some(RemotingCommand::error(
-                response::NO_PERMISSION,
-                "this port only tells clients where topics are",
-            ));
+        if let Some(rejection) = self.rejection(connection, command.code) {
+            return Some(rejection);
         }
-        if is_admin_request(command.code) {
-            return Some(RemotingCommand::error(
-                response::REQUEST_CODE_NOT_SUPPORTED,
-                "this name server has no controller (enableControllerInNamesrv=false)",
-            ));
-        }
-        if !READ_ONLY.contains(&command.code)
-            && self.state.tls.checks_peers()
-            && !connection.is_certified()
-        {
-            return Some(RemotingCommand::error(
-                response::NO_PERMISSION,
-                "this request needs a client certificate, because the name server has tls.server.authPeers=true",
-            ));
-        }
+
         Some(match command.code {
             request::GET_ROUTEINFO_BY_TOPIC => self.route(connection, command),
-            request::REGISTER_BROKER => self
-                .register(connection, local, command)
-                .unwrap_or_else(invalid_header),
+            request::REGISTER_BROKER => self.register(connection, local, command),
             request::UNREGISTER_BROKER => self.unregister(command).unwrap_or_else(invalid_header),
             request::BROKER_HEARTBEAT => self.heartbeat(command),
             request::QUERY_DATA_VERSION => self.query_data_version(command),
-            request::GET_BROKER_CLUSTER_INFO => {
-                let mut info = self.state.routes.read().cluster_info();
-                if let Some(mapping) = self.address_mapping(connection) {
-                    external::cluster_info(&mut info, &mapping);
-                }
-                let missing = self.state.routes.read().missing_broker_groups();
-                if missing.is_empty() {
-                    ok_json(&info)
-                } else {
-                    ok_json(&info).with_ext(MISSING_BROKER_GROUPS_FIELD, missing.join(";"))
-                }
-            }
+            request::GET_BROKER_CLUSTER_INFO => self.cluster_info(connection),
             request::GET_BROKER_MEMBER_GROUP => self.member_group(command),
             request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER => {
                 if self.state.config.load().enable_all_topic_list {
@@ -214,7 +219,9 @@ impl NamesrvRequestProcessor {
             }
             request::GET_TOPICS_BY_CLUSTER => {
                 let cluster = text(command, "cluster").unwrap_or_default();
-                self.listed(|| topic_list(self.state.routes.read().topics_of_cluster(cluster)))
+                self.if_topic_list_enabled(|| {
+                    topic_list(self.state.routes.read().topics_of_cluster(cluster))
+                })
             }
             request::GET_SYSTEM_TOPIC_LIST_FROM_NS => {
                 let (topics, broker_addr) = self.state.routes.read().system_topics();
@@ -224,14 +231,13 @@ impl NamesrvRequestProcessor {
                 })
             }
             request::GET_UNIT_TOPIC_LIST => {
-                self.listed(|| topic_list(self.state.routes.read().unit_topics()))
+                self.if_topic_list_enabled(|| topic_list(self.state.routes.read().unit_topics()))
             }
-            request::GET_HAS_UNIT_SUB_TOPIC_LIST => {
-                self.listed(|| topic_list(self.state.routes.read().unit_sub_topics()))
-            }
-            request::GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST => {
-                self.listed(|| topic_list(self.state.routes.read().unit_sub_un_unit_topics()))
-            }
+            request::GET_HAS_UNIT_SUB_TOPIC_LIST => self
+                .if_topic_list_enabled(|| topic_list(self.state.routes.read().unit_sub_topics())),
+            request::GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST => self.if_topic_list_enabled(|| {
+                topic_list(self.state.routes.read().unit_sub_un_unit_topics())
+            }),
             request::DELETE_TOPIC_IN_NAMESRV => with_field(command, "topic", |topic| {
                 let cluster = text(command, "clusterName").filter(|c| !c.is_empty());
                 self.state.routes.write().delete_topic(topic, cluster);
@@ -253,7 +259,8 @@ impl NamesrvRequestProcessor {
             request::UPDATE_NAMESRV_CONFIG => return self.update_config(connection, command),
             request::GET_NAMESRV_CONFIG => {
                 let config = self.state.config.load();
-                // Our own field: the operator compares this hash with the file that it wrote.
+                // `configHash` is our own addition: the operator compares it with the file that it
+                // wrote.
                 let hash = &config.config_hash;
                 success().with_body(format!("{}configHash={hash}\n", config.to_properties()))
             }
@@ -261,6 +268,22 @@ impl NamesrvRequestProcessor {
         })
     }
 
+    /// Responds with all brokers, and names the broker groups that have gone missing.
+    fn cluster_info(&self, connection: &Connection) -> RemotingCommand {
+        let mut info = self.state.routes.read().cluster_info();
+        if let Some(mapping) = self.address_mapping(connection) {
+            external::cluster_info(&mut info, &mapping);
+        }
+
+        let missing_groups = self.state.routes.read().missing_broker_groups();
+        if missing_groups.is_empty() {
+            ok_json(&info)
+        } else {
+            ok_json(&info).with_ext(MISSING_BROKER_GROUPS_FIELD, missing_groups.join(";"))
+        }
+    }
+
+    /// Responds with the route of a topic.
     fn route(&self, connection: &Connection, command: &RemotingCommand) -> RemotingCommand {
         let config = self.state.config.load();
         let topic = text(command, "topic").unwrap_or_default();
@@ -269,27 +292,18 @@ impl NamesrvRequestProcessor {
         {
             return RemotingCommand::error(response::SYSTEM_ERROR, "name server not ready");
         }
-        let zone = (command.ext_bool(ZONE_MODE) == Some(true))
-            .then(|| text(command, ZONE_NAME))
-            .flatten()
-            .filter(|z| !z.is_empty());
-        let found = {
-            let routes = self.state.routes.read();
-            let mut found = routes.pickup_topic_route_data(topic, self.state.options(&config));
-            if let (Some(route), Some(zone)) = (&mut found, zone) {
-                filter_by_zone(route, |broker_name| {
-                    routes
-                        .zone(broker_name)
-                        .is_some_and(|z| z.eq_ignore_ascii_case(zone))
-                });
-            }
-            found
+
+        let zone = if command.ext_bool(ZONE_MODE) == Some(true) {
+            text(command, ZONE_NAME).filter(|zone| !zone.is_empty())
+        } else {
+            None
         };
-        let Some(mut route) = found else {
+        let Some(mut route) = self.find_route(topic, zone, &config) else {
             let remark =
                 format!("No topic route info in name server for the topic: {topic}\n{FAQ}");
             return RemotingCommand::error(response::TOPIC_NOT_EXIST, remark);
         };
+
         if let Some(mapping) = self.address_mapping(connection) {
             external::route(&mut route, &mapping);
             if route.broker_datas.is_empty() {
@@ -297,6 +311,7 @@ impl NamesrvRequestProcessor {
                 return RemotingCommand::error(response::SYSTEM_ERROR, remark);
             }
         }
+
         if config.order_message_enable {
             route.order_topic_conf = self
                 .state
@@ -305,14 +320,45 @@ impl NamesrvRequestProcessor {
                 .get(ORDER_TOPIC_CONFIG, topic)
                 .map(str::to_owned);
         }
-        let mut response = ok_json(&route);
+
+        let response = ok_json(&route);
         if command.ext(GRPC_PORT_FIELD).is_some() {
-            let routes = self.state.routes.read();
-            for group in &route.broker_datas {
-                for address in group.broker_addrs.values() {
-                    if let Some(port) = routes.grpc_port(&group.cluster, address) {
-                        response = response.with_ext(address, port.to_string());
-                    }
+            self.with_grpc_ports(response, &route)
+        } else {
+            response
+        }
+    }
+
+    /// Looks up the route of `topic`, restricted to `zone` if one is given.
+    fn find_route(
+        &self,
+        topic: &str,
+        zone: Option<&str>,
+        config: &NamesrvConfig,
+    ) -> Option<TopicRouteData> {
+        let routes = self.state.routes.read();
+        let mut route = routes.pickup_topic_route_data(topic, self.state.options(config))?;
+        if let Some(zone) = zone {
+            filter_by_zone(&mut route, |broker_name| {
+                routes
+                    .zone(broker_name)
+                    .is_some_and(|broker_zone| broker_zone.eq_ignore_ascii_case(zone))
+            });
+        }
+        Some(route)
+    }
+
+    /// Adds a field with the gRPC port of each broker in `route`, named by the broker's address.
+    fn with_grpc_ports(
+        &self,
+        mut response: RemotingCommand,
+        route: &TopicRouteData,
+    ) -> RemotingCommand {
+        let routes = self.state.routes.read();
+        for group in &route.broker_datas {
+            for address in group.broker_addrs.values() {
+                if let Some(port) = routes.grpc_port(&group.cluster, address) {
+                    response = response.with_ext(address, port.to_string());
                 }
             }
         }
@@ -323,7 +369,8 @@ impl NamesrvRequestProcessor {
         matches!(self.listener_exposure, NamesrvListenerAudience::External(_))
     }
 
-    /// `None` if this client is told the registered addresses.
+    /// How to translate broker addresses for this client. Returns `None` if it gets the registered
+    /// addresses.
     fn address_mapping(&self, connection: &Connection) -> Option<ExternalBrokerAddressMapper> {
         match &self.listener_exposure {
             NamesrvListenerAudience::Internal => None,
@@ -351,98 +398,62 @@ impl NamesrvRequestProcessor {
         connection: &Arc<Connection>,
         local: &mut NamesrvConnectionState,
         command: &RemotingCommand,
-    ) -> Result<RemotingCommand, CustomHeaderError> {
+    ) -> RemotingCommand {
         let config = self.state.config.load();
-        let compressed = command.ext_bool("compressed") == Some(true);
-        let crc: u32 = number(command, "bodyCrc32")?.unwrap_or(0);
-        if crc != 0 && crc32fast::hash(&command.body) & CRC_MASK != crc {
-            return Ok(RemotingCommand::error(
-                response::SYSTEM_ERROR,
-                "crc32 not match",
-            ));
-        }
-        let body = if command.body.is_empty() {
-            RegisterBrokerBody::default()
-        } else {
-            match RegisterBrokerBody::decode(&command.body, compressed, command.version) {
-                Ok(body) => body,
-                Err(e) => {
-                    return Ok(RemotingCommand::error(
-                        response::SYSTEM_ERROR,
-                        format!("register broker body: {e}"),
-                    ));
-                }
-            }
+        let registration = match parse_registration(command, connection) {
+            Ok(registration) => registration,
+            Err(error) => return RemotingCommand::error(response::SYSTEM_ERROR, error.to_string()),
         };
-        let tables = body.topic_config_serialize_wrapper;
-        let (Some(broker_name), Some(broker_addr)) = (
-            required(command, "brokerName"),
-            required(command, "brokerAddr"),
-        ) else {
-            return Ok(RemotingCommand::error(
-                response::SYSTEM_ERROR,
-                "brokerName and brokerAddr must not be blank",
-            ));
-        };
-        let registration = BrokerRegistration {
-            cluster: field(command, "clusterName")?.to_owned(),
-            broker_name,
-            broker_addr,
-            broker_id: broker_id(command)?,
-            ha_server_addr: text(command, "haServerAddr").unwrap_or_default().to_owned(),
-            grpc_port: number(command, GRPC_PORT_FIELD)?,
-            zone: text(command, ZONE_NAME).map(str::to_owned),
-            enable_acting_master: command.ext_bool("enableActingMaster"),
-            heartbeat_timeout_ms: number(command, "heartbeatTimeoutMillis")?,
-            data_version: tables.data_version,
-            topics: tables.topic_config_table,
-            covered_topic_name_range: Some(RegistrationTopicNameRange {
-                after: text(command, TABLE_AFTER).map(str::to_owned),
-                up_to: text(command, TABLE_UP_TO).map(str::to_owned),
-            })
-            .filter(|part| *part != RegistrationTopicNameRange::default()),
-            static_topic_mappings: tables.topic_queue_mapping_info_map.unwrap_or_default(),
-            filter_servers: body.filter_server_list,
-            connection: connection.id(),
-        };
+
         local.has_registered_broker = true;
-        let who = format!(
+        let broker = format!(
             "{} {} {}",
             registration.broker_name, registration.broker_id, registration.broker_addr
         );
-        let registered = match self.state.register(registration, connection, &config) {
-            Ok(registered) => registered,
-            Err(refused) => {
-                match refused {
+
+        match self.state.register(registration, connection, &config) {
+            Ok(result) => self.registration_reply(result, &broker, &config),
+            Err(error) => {
+                match error {
                     RegistrationError::FullRegistrationRequired => tracing::warn!(
-                        "refused a registration with a single topic, because its broker is unknown: {who}"
+                        "refused a registration with a single topic, because its broker is unknown: {broker}"
                     ),
                     RegistrationError::TooManyBrokers(_) => {
-                        tracing::warn!("refused the registration of {who}: {refused}");
+                        tracing::warn!("refused the registration of {broker}: {error}");
                     }
                 }
-                return Ok(RemotingCommand::error(
-                    response::SYSTEM_ERROR,
-                    refused.to_string(),
-                ));
+                RemotingCommand::error(response::SYSTEM_ERROR, error.to_string())
             }
-        };
-        if let Some(other) = registered.replaced_broker_addr {
+        }
+    }
+
+    /// Builds the response to an accepted registration, and logs its problems. `broker` names the
+    /// broker in the log.
+    fn registration_reply(
+        &self,
+        result: RegisterBrokerResult,
+        broker: &str,
+        config: &NamesrvConfig,
+    ) -> RemotingCommand {
+        if let Some(replaced) = result.replaced_broker_addr {
             tracing::warn!(
-                "two brokers have the same brokerName and brokerId: {who} takes the place of {other}, which clients no longer reach. Give one of them another brokerName"
+                "two brokers have the same brokerName and brokerId: {broker} takes the place of {replaced}, which clients no longer reach. Give one of them another brokerName"
             );
         }
+
         let mut reply = success();
-        if let Some(full) = registered.omitted_routes {
-            tracing::warn!("new topics of {who} get no route: {full}");
-            reply = reply.with_remark(full.to_string());
+        if let Some(error) = result.omitted_routes {
+            tracing::warn!("new topics of {broker} get no route: {error}");
+            reply = reply.with_remark(error.to_string());
         }
-        if let Some(master) = registered.master_addr {
-            reply = reply.with_ext("masterAddr", master);
+
+        if let Some(master_addr) = result.master_addr {
+            reply = reply.with_ext("masterAddr", master_addr);
         }
-        if let Some(ha) = registered.ha_server_addr {
-            reply = reply.with_ext("haServerAddr", ha);
+        if let Some(ha_server_addr) = result.ha_server_addr {
+            reply = reply.with_ext("haServerAddr", ha_server_addr);
         }
+
         if config.return_order_topic_config_to_broker
             && let Some(table) = self.state.kv.read().list(ORDER_TOPIC_CONFIG)
         {
@@ -450,7 +461,7 @@ impl NamesrvRequestProcessor {
                 table: table.clone(),
             });
         }
-        Ok(reply)
+        reply
     }
 
     fn unregister(&self, command: &RemotingCommand) -> Result<RemotingCommand, CustomHeaderError> {
@@ -461,6 +472,7 @@ impl NamesrvRequestProcessor {
             broker_id: broker_id(command)?,
             closed_connection: None,
         };
+
         Ok(if self.state.submit(unregistration) {
             success()
         } else {
@@ -476,6 +488,7 @@ impl NamesrvRequestProcessor {
         success()
     }
 
+    /// Records that the broker named in `command` is alive.
     fn touch(&self, command: &RemotingCommand) {
         let cluster = text(command, "clusterName").unwrap_or_default();
         self.state.routes.write().touch(
@@ -486,20 +499,22 @@ impl NamesrvRequestProcessor {
     }
 
     fn query_data_version(&self, command: &RemotingCommand) -> RemotingCommand {
-        // After a version that cannot be read, the broker registers again.
-        let theirs = command.json::<DataVersion>();
-        let ours = {
+        // A version that cannot be decoded counts as changed, so the broker registers again.
+        let broker_version = command.json::<DataVersion>();
+        let stored_version = {
             let routes = self.state.routes.read();
             let cluster = text(command, "clusterName").unwrap_or_default();
             let addr = text(command, "brokerAddr").unwrap_or_default();
             routes.data_version(cluster, addr)
         };
-        let changed = !theirs.is_ok_and(|theirs| ours == Some(theirs));
-        if !changed {
+
+        let has_changed = !broker_version.is_ok_and(|version| stored_version == Some(version));
+        if !has_changed {
             self.touch(command);
         }
-        let reply = success().with_ext("changed", changed.to_string());
-        match ours {
+
+        let reply = success().with_ext("changed", has_changed.to_string());
+        match stored_version {
             Some(version) => reply.json_body(&version),
             None => reply,
         }
@@ -525,14 +540,15 @@ impl NamesrvRequestProcessor {
                 let mut routes = self.state.routes.write();
                 match routes.register_topic(topic, body.queue_datas, options) {
                     Ok(()) => success(),
-                    Err(full) => RemotingCommand::error(response::SYSTEM_ERROR, full.to_string()),
+                    Err(error) => RemotingCommand::error(response::SYSTEM_ERROR, error.to_string()),
                 }
             }),
             Err(e) => RemotingCommand::error(response::SYSTEM_ERROR, format!("topic route: {e}")),
         }
     }
 
-    fn listed(&self, list: impl FnOnce() -> RemotingCommand) -> RemotingCommand {
+    /// Responds with `list()` if `enableTopicList` is set.
+    fn if_topic_list_enabled(&self, list: impl FnOnce() -> RemotingCommand) -> RemotingCommand {
         if self.state.config.load().enable_topic_list {
             list()
         } else {
@@ -546,7 +562,7 @@ impl NamesrvRequestProcessor {
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
         let (namespace, key) = match namespace_and_key(command) {
-            Ok(both) => both,
+            Ok(pair) => pair,
             Err(refusal) => return Some(refusal),
         };
         let Some(value) = text(command, "value").map(str::to_owned) else {
@@ -555,6 +571,7 @@ impl NamesrvRequestProcessor {
                 "value is null",
             ));
         };
+
         self.respond_blocking(connection, command, move |state| {
             let stored = state.kv.write().put(&namespace, &key, &value);
             state.kv_stored(stored)
@@ -567,7 +584,7 @@ impl NamesrvRequestProcessor {
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
         let (namespace, key) = match namespace_and_key(command) {
-            Ok(both) => both,
+            Ok(pair) => pair,
             Err(refusal) => return Some(refusal),
         };
         self.respond_blocking(connection, command, move |state| {
@@ -620,21 +637,22 @@ impl NamesrvRequestProcessor {
         })
     }
 
-    /// Runs `work` on a thread that may block, and sends the response from there.
+    /// Runs `work` on a blocking thread, and sends the response from there. Returns a response only
+    /// if too many requests are already waiting.
     fn respond_blocking(
         &self,
         connection: &Arc<Connection>,
         command: &RemotingCommand,
         work: impl FnOnce(&NamesrvState) -> RemotingCommand + Send + 'static,
     ) -> Option<RemotingCommand> {
-        let fields: usize = command
+        let field_bytes: usize = command
             .ext_fields
             .iter()
             .map(|(k, v)| k.len() + v.len())
             .sum();
-        let weight = (command.body.len() + fields).max(MIN_REQUEST_WEIGHT);
-        let weight = u32::try_from(weight).unwrap_or(u32::MAX);
-        let Ok(held) =
+        let request_bytes = command.body.len() + field_bytes;
+        let weight = u32::try_from(request_bytes.max(MIN_REQUEST_WEIGHT)).unwrap_or(u32::MAX);
+        let Ok(permit) =
             Arc::clone(&self.pending_file_write_byte_permits).try_acquire_many_owned(weight)
         else {
             return Some(RemotingCommand::error(
@@ -642,6 +660,7 @@ impl NamesrvRequestProcessor {
                 "too many requests are waiting to write a file; try again later",
             ));
         };
+
         let state = self.state.clone();
         let connection = connection.clone();
         let request = OwnedRequestCorrelationFields {
@@ -650,7 +669,7 @@ impl NamesrvRequestProcessor {
             oneway: command.is_oneway(),
         };
         runtime::task::spawn_blocking(move || {
-            let _held = held;
+            let _permit = permit;
             let reply = work(&state);
             if !request.oneway {
                 connection.send(&reply.reply_to(&request));
@@ -660,26 +679,99 @@ impl NamesrvRequestProcessor {
     }
 }
 
-/// Filters a route as upstream's `ZoneRouteRPCHook`: it keeps brokers of the zone, and groups
-/// without a master, because nobody sends to them.
+/// Why a `REGISTER_BROKER` request is malformed. The text is the remark of the response.
+#[derive(Debug, thiserror::Error)]
+enum MalformedRegistration {
+    #[error(transparent)]
+    Header(#[from] CustomHeaderError),
+    #[error("crc32 not match")]
+    Checksum,
+    #[error("register broker body: {0}")]
+    Body(String),
+    #[error("brokerName and brokerAddr must not be blank")]
+    BlankBroker,
+}
+
+/// Verifies the checksum of a registration's body, if it has one, and decodes the body.
+fn decode_registration_body(
+    command: &RemotingCommand,
+) -> Result<RegisterBrokerBody, MalformedRegistration> {
+    let crc: u32 = number(command, "bodyCrc32")?.unwrap_or(0);
+    if crc != 0 && crc32fast::hash(&command.body) & CRC_MASK != crc {
+        return Err(MalformedRegistration::Checksum);
+    }
+    if command.body.is_empty() {
+        return Ok(RegisterBrokerBody::default());
+    }
+
+    let is_compressed = command.ext_bool("compressed") == Some(true);
+    RegisterBrokerBody::decode(&command.body, is_compressed, command.version)
+        .map_err(|error| MalformedRegistration::Body(error.to_string()))
+}
+
+/// Decodes a `REGISTER_BROKER` request that has arrived on `connection`.
+fn parse_registration(
+    command: &RemotingCommand,
+    connection: &Connection,
+) -> Result<BrokerRegistration, MalformedRegistration> {
+    let body = decode_registration_body(command)?;
+    let tables = body.topic_config_serialize_wrapper;
+
+    let broker_name = required(command, "brokerName").ok_or(MalformedRegistration::BlankBroker)?;
+    let broker_addr = required(command, "brokerAddr").ok_or(MalformedRegistration::BlankBroker)?;
+
+    let topic_range = RegistrationTopicNameRange {
+        after: text(command, TABLE_AFTER).map(str::to_owned),
+        up_to: text(command, TABLE_UP_TO).map(str::to_owned),
+    };
+    let is_partial = topic_range.after.is_some() || topic_range.up_to.is_some();
+
+    Ok(BrokerRegistration {
+        cluster: field(command, "clusterName")?.to_owned(),
+        broker_name,
+        broker_addr,
+        broker_id: broker_id(command)?,
+        ha_server_addr: text(command, "haServerAddr").unwrap_or_default().to_owned(),
+        grpc_port: number(command, GRPC_PORT_FIELD)?,
+        zone: text(command, ZONE_NAME).map(str::to_owned),
+        enable_acting_master: command.ext_bool("enableActingMaster"),
+        heartbeat_timeout_ms: number(command, "heartbeatTimeoutMillis")?,
+        data_version: tables.data_version,
+        topics: tables.topic_config_table,
+        covered_topic_name_range: is_partial.then_some(topic_range),
+        static_topic_mappings: tables.topic_queue_mapping_info_map.unwrap_or_default(),
+        filter_servers: body.filter_server_list,
+        connection: connection.id(),
+    })
+}
+
+/// Filters a route like upstream's `ZoneRouteRPCHook`. It keeps the brokers in the zone, and also
+/// groups without a master, because nobody sends to them.
 fn filter_by_zone(route: &mut TopicRouteData, in_zone: impl Fn(&str) -> bool) {
+    let should_keep = |group: &BrokerData| {
+        let has_master = group
+            .broker_addrs
+            .contains_key(&protocol::constants::MASTER_ID);
+        !has_master || in_zone(&group.broker_name)
+    };
     let (kept, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut route.broker_datas)
         .into_iter()
-        .partition(|b| {
-            !b.broker_addrs.contains_key(&protocol::constants::MASTER_ID) || in_zone(&b.broker_name)
-        });
+        .partition(should_keep);
     route.broker_datas = kept;
-    let dropped: BTreeMap<_, _> = dropped
+
+    // Remove the queues and the filter servers of the dropped groups.
+    let dropped_addrs: BTreeMap<_, _> = dropped
         .into_iter()
-        .map(|b| (b.broker_name, b.broker_addrs))
+        .map(|group| (group.broker_name, group.broker_addrs))
         .collect();
     route
         .queue_datas
-        .retain(|q| !dropped.contains_key(&q.broker_name));
+        .retain(|queue| !dropped_addrs.contains_key(&queue.broker_name));
     route.filter_server_table.retain(|addr, _| {
-        !dropped
+        !dropped_addrs
             .values()
-            .any(|addrs| addrs.values().any(|a| a == addr))
+            .flat_map(BTreeMap::values)
+            .any(|dropped_addr| dropped_addr == addr)
     });
 }
 
@@ -706,7 +798,7 @@ fn text<'a>(command: &'a RemotingCommand, key: &str) -> Option<&'a str> {
     command.ext(key)
 }
 
-/// Namespace and key of a KV entry, or the response that names the missing one.
+/// The namespace and key of a KV entry, or an error response if either is missing.
 fn namespace_and_key(command: &RemotingCommand) -> Result<(String, String), RemotingCommand> {
     match (required(command, "namespace"), required(command, "key")) {
         (Some(namespace), Some(key)) => Ok((namespace, key)),
@@ -717,6 +809,7 @@ fn namespace_and_key(command: &RemotingCommand) -> Result<(String, String), Remo
     }
 }
 
+/// The value of a field, unless it is missing or empty.
 fn required(command: &RemotingCommand, key: &str) -> Option<String> {
     text(command, key)
         .filter(|v| !v.is_empty())
@@ -728,7 +821,8 @@ fn field<'a>(command: &'a RemotingCommand, key: &str) -> Result<&'a str, CustomH
     text(command, key).ok_or_else(|| CustomHeaderError::missing(key))
 }
 
-/// Serves a request with one such field.
+/// Calls `serve` with the value of the field `key`, or returns an error response if the field is
+/// missing.
 fn with_field(
     command: &RemotingCommand,
     key: &str,

@@ -1,9 +1,10 @@
-//! The routing tables: which broker has queues of which topic, and at which addresses the members
-//! of each broker group are. This is plain data without sockets, locks or clocks (the time is an
-//! argument), so every rule of upstream's `RouteInfoManager` can be tested alone.
+//! The routing tables: which brokers have queues of which topic, and the addresses of each broker
+//! group's members. This is plain data without sockets, locks or clocks (callers pass in the time),
+//! so every rule of upstream's `RouteInfoManager` can be tested in isolation.
 //!
-//! Invariants, checked in tests by `check_invariants`: every address in `brokers` belongs to a
-//! broker name of some cluster; every broker name has an address; every topic has a queue.
+//! Invariants, which tests check with `check_invariants`: every broker group has an address and
+//! belongs to a cluster; every cluster has a group; every topic has a queue, and only on known
+//! groups.
 
 mod queues;
 
@@ -30,18 +31,29 @@ pub const DEFAULT_BROKER_EXPIRED_MS: i64 = 120_000;
 const SYNC_BROKER_MEMBER_GROUP_PREFIX: &str = "rmq_sys_SYNC_BROKER_MEMBER_";
 /// Every broker creates this topic at start, so a table without it is incomplete.
 const SELF_TEST_TOPIC: &str = "SELF_TEST_TOPIC";
-/// Bits of `TopicSysFlag`: 0 = unit, 1 = has unit subscriptions.
+/// Bit 0 of `TopicSysFlag`: the topic is a unit topic.
 const FLAG_UNIT: i32 = 1;
+/// Bit 1 of `TopicSysFlag`: the topic has unit subscriptions.
 const FLAG_UNIT_SUB: i32 = 2;
 
-/// Identifies a connection. A broker's entry belongs to the newest one that has registered it:
-/// a request from a connection that the broker has given up may be read last.
+/// Identifies a connection; newer connections have higher ids. A broker's entry belongs to the
+/// newest connection that has registered it, because a request from a connection that the broker
+/// has abandoned may be read last.
 pub type ConnectionId = u64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BrokerAddrInfo {
     pub cluster: String,
     pub addr: String,
+}
+
+impl BrokerAddrInfo {
+    fn new(cluster: &str, addr: &str) -> Self {
+        Self {
+            cluster: cluster.to_owned(),
+            addr: addr.to_owned(),
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -56,6 +68,15 @@ struct BrokerLiveInfo {
     grpc_port: Option<u16>,
 }
 
+impl BrokerLiveInfo {
+    /// Whether the broker has been silent for longer than its timeout.
+    fn is_expired(&self, now_ms: i64) -> bool {
+        self.last_update_ms
+            .saturating_add(self.heartbeat_timeout_ms)
+            < now_ms
+    }
+}
+
 #[derive(Clone, Debug)]
 struct BrokerGroupRouteEntry {
     /// All topics of a broker share this string.
@@ -64,6 +85,19 @@ struct BrokerGroupRouteEntry {
     addr_by_broker_id: BTreeMap<i64, String>,
     enable_acting_master: bool,
     zone: Option<String>,
+}
+
+/// The effect of a registration on its broker group.
+struct GroupJoin {
+    /// The group's shared name, for new routes.
+    broker_name: Arc<str>,
+    /// The address that had the broker's id before; `None` if the id is new in the group.
+    previous_addr: Option<String>,
+    /// Whether the broker's id is lower than the group's previous minimum.
+    lowers_min_id: bool,
+    /// Whether the broker is the slave with the lowest id in a group without a master. Its topics
+    /// then define the group's routes.
+    is_prime_slave: bool,
 }
 
 /// A decoded registration (103).
@@ -82,16 +116,16 @@ pub struct BrokerRegistration {
     pub heartbeat_timeout_ms: Option<i64>,
     pub data_version: DataVersion,
     pub topics: BTreeMap<String, TopicConfig>,
-    /// Set when the broker's table comes in several registrations, as our brokers send a large
-    /// table.
+    /// Set if this registration carries only a part of the broker's topic table. Our brokers split
+    /// a large table over several registrations.
     pub covered_topic_name_range: Option<RegistrationTopicNameRange>,
-    /// Static topics (5.x): topic → mapping of this broker, stored without a change.
+    /// This broker's mapping for each static topic (5.x), which is stored unchanged.
     pub static_topic_mappings: BTreeMap<String, TopicQueueMappingInfo>,
     pub filter_servers: Vec<String>,
     pub connection: ConnectionId,
 }
 
-/// The range of names in which a registration contains every topic of its broker.
+/// The range of topic names for which a registration lists every topic of its broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegistrationTopicNameRange {
     /// The range begins after this name; without a value it begins at the first topic.
@@ -100,32 +134,33 @@ pub struct RegistrationTopicNameRange {
     pub up_to: Option<String>,
 }
 
-/// The response to a registration. It is filled in for a slave whose master is known.
+/// The result of a registration. The master's addresses are set only for a slave whose master is
+/// known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegisterBrokerResult {
     pub master_addr: Option<String>,
     pub ha_server_addr: Option<String>,
     pub min_broker_id_change: Option<MinBrokerIdChangeNotification>,
-    /// The address of another living broker that had the same name and id until now. Clients do not
-    /// reach it any more.
+    /// The address of another live broker that had the same name and id until now. Clients no
+    /// longer reach it.
     pub replaced_broker_addr: Option<String>,
-    /// Set if new topics found no room. The broker is registered all the same, with the routes that
-    /// it had.
+    /// Set if `maxRoutes` left no room for new topics. The broker is still registered, and keeps
+    /// its existing routes.
     pub omitted_routes: Option<TooManyRoutes>,
 }
 
 /// Why a registration is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegistrationError {
-    /// It contains a single topic, and its broker is unknown. It is a change to a table that this
-    /// name server does not have.
+    /// The registration contains a single topic, but its broker is unknown. It is an incremental
+    /// change to a table that this name server does not have.
     #[error("register broker failed")]
     FullRegistrationRequired,
     #[error("this name server takes {0} brokers (maxBrokers)")]
     TooManyBrokers(usize),
 }
 
-/// Some topics have got no route.
+/// Some topics got no route, because `maxRoutes` was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this name server takes {0} pairs of a topic and a broker group (maxRoutes)")]
 pub struct TooManyRoutes(usize);
@@ -136,9 +171,9 @@ pub struct BrokerUnregistration {
     pub broker_name: String,
     pub broker_addr: String,
     pub broker_id: i64,
-    /// Set when a connection closed. The entry is kept if the broker has registered through another
-    /// connection meanwhile; else a broker that reconnects at once would be missing in the routes
-    /// until its next registration.
+    /// The closed connection that caused this unregistration, if any. The entry is kept if the
+    /// broker has since registered through another connection. Otherwise a broker that reconnects
+    /// immediately would be missing from the routes until its next registration.
     pub closed_connection: Option<ConnectionId>,
 }
 
@@ -192,67 +227,117 @@ pub struct RouteInfoManager {
     live_brokers: HashMap<BrokerAddrInfo, BrokerLiveInfo>,
     filter_servers: HashMap<BrokerAddrInfo, Vec<String>>,
     static_topic_mappings: BTreeMap<String, BTreeMap<String, TopicQueueMappingInfo>>,
-    /// The groups whose masters have last registered a writable topic. A group that is removed on
-    /// purpose is made read-only first.
+    /// The groups whose master had a writable topic in its last full registration. A group that is
+    /// removed on purpose is made read-only first, so it is not in this set.
     expected_broker_groups: BTreeSet<String>,
 }
 
-/// Limit of groups that are remembered without a registered broker.
+/// The maximum number of groups that are remembered without a registered broker.
 const MAX_MISSING_BROKER_GROUPS: usize = 256;
 
 impl RouteInfoManager {
+    /// REGISTER_BROKER (103): adds or refreshes a broker and the routes of its topics.
     pub fn register(
         &mut self,
-        r: BrokerRegistration,
+        registration: BrokerRegistration,
         options: RouteInfoManagerOptions,
         now_ms: i64,
     ) -> Result<RegisterBrokerResult, RegistrationError> {
+        let key = BrokerAddrInfo::new(&registration.cluster, &registration.broker_addr);
+        if self.is_superseded(&registration) {
+            self.live_brokers.remove(&key);
+            return Ok(RegisterBrokerResult::default());
+        }
+        self.check_admission(&registration, &key, options)?;
+
+        // Count the routes first: `join` holds a reference to the group's name, which `route_count`
+        // would take for a route.
+        let free_routes = options.max_routes.saturating_sub(self.route_count());
+        let join = self.join_group(&registration);
+
+        let mut result = RegisterBrokerResult::default();
+        let is_master = registration.broker_id == MASTER_ID;
+        if is_master || join.is_prime_slave {
+            if options.delete_topic_with_registration {
+                self.delete_missing(&registration);
+            }
+            let has_omitted_topics = self.update_queues(&registration, &key, &join, free_routes);
+            result.omitted_routes = has_omitted_topics.then_some(TooManyRoutes(options.max_routes));
+            self.update_mappings(&registration);
+        }
+        if is_master && is_full_registration(&registration.topics) {
+            self.update_expected_groups(&registration);
+        }
+
+        // This comes after `update_queues`, which compares with the previous data version.
+        self.update_live_info(&registration, key, now_ms);
+
+        result.replaced_broker_addr = join.previous_addr.filter(|addr| {
+            *addr != registration.broker_addr && self.has_live_conflict(&registration, addr, now_ms)
+        });
+        if !is_master && let Some((master_addr, master)) = self.live_master(&registration) {
+            result.master_addr = Some(master_addr.to_owned());
+            result.ha_server_addr = Some(master.ha_server_addr.clone());
+        }
+        if join.lowers_min_id {
+            let ha_addr = Some(registration.ha_server_addr);
+            result.min_broker_id_change =
+                self.min_broker_id_notice(&registration.broker_name, None, ha_addr);
+        }
+        Ok(result)
+    }
+
+    /// Whether another live broker holds the registration's name and id with a higher state version.
+    fn is_superseded(&self, registration: &BrokerRegistration) -> bool {
+        self.member_addr(&registration.broker_name, registration.broker_id)
+            .filter(|holder_addr| *holder_addr != registration.broker_addr)
+            .and_then(|holder_addr| self.live_info(&registration.cluster, holder_addr))
+            .is_some_and(|holder| {
+                holder.data_version.state_version > registration.data_version.state_version
+            })
+    }
+
+    /// Rejects an incremental registration of an unknown broker, and a new broker or group beyond
+    /// `maxBrokers`.
+    fn check_admission(
+        &self,
+        registration: &BrokerRegistration,
+        key: &BrokerAddrInfo,
+        options: RouteInfoManagerOptions,
+    ) -> Result<(), RegistrationError> {
+        let is_known_id = self
+            .member_addr(&registration.broker_name, registration.broker_id)
+            .is_some();
+        if !is_known_id && registration.topics.len() == 1 {
+            return Err(RegistrationError::FullRegistrationRequired);
+        }
+
+        let limit = options.max_brokers;
+        let exceeds_brokers =
+            self.live_brokers.len() >= limit && !self.live_brokers.contains_key(key);
+        let exceeds_groups = self.broker_groups.len() >= limit
+            && !self.broker_groups.contains_key(&registration.broker_name);
+        if exceeds_brokers || exceeds_groups {
+            return Err(RegistrationError::TooManyBrokers(limit));
+        }
+        Ok(())
+    }
+
+    /// Adds the broker to its group and the group to its cluster, and creates them if necessary.
+    fn join_group(&mut self, registration: &BrokerRegistration) -> GroupJoin {
         let BrokerRegistration {
             cluster,
             broker_name,
             broker_addr,
             broker_id,
             ..
-        } = &r;
-        let key = BrokerAddrInfo {
-            cluster: cluster.clone(),
-            addr: broker_addr.clone(),
-        };
-        if let Some(group) = self.broker_groups.get(broker_name)
-            && let Some(holder) = group
-                .addr_by_broker_id
-                .get(broker_id)
-                .filter(|a| *a != broker_addr)
-        {
-            let held = self.live_brokers.get(&BrokerAddrInfo {
-                cluster: cluster.clone(),
-                addr: holder.clone(),
-            });
-            if held.is_some_and(|h| h.data_version.state_version > r.data_version.state_version) {
-                self.live_brokers.remove(&key);
-                return Ok(RegisterBrokerResult::default());
-            }
-        }
-        let known_id = self
-            .broker_groups
-            .get(broker_name)
-            .is_some_and(|g| g.addr_by_broker_id.contains_key(broker_id));
-        if !known_id && r.topics.len() == 1 {
-            return Err(RegistrationError::FullRegistrationRequired);
-        }
-        let is_full = |count| count >= options.max_brokers;
-        if is_full(self.live_brokers.len()) && !self.live_brokers.contains_key(&key)
-            || is_full(self.broker_groups.len()) && !self.broker_groups.contains_key(broker_name)
-        {
-            return Err(RegistrationError::TooManyBrokers(options.max_brokers));
-        }
-        let mut room = options.max_routes.saturating_sub(self.route_count());
-        let mut omitted_routes = None;
+        } = registration;
 
         self.broker_names_by_cluster
             .entry(cluster.clone())
             .or_default()
             .insert(broker_name.clone());
+
         let group = self
             .broker_groups
             .entry(broker_name.clone())
@@ -263,167 +348,206 @@ impl RouteInfoManager {
                 enable_acting_master: false,
                 zone: None,
             });
-        let smallest_before = group.addr_by_broker_id.keys().next().copied();
-        group.enable_acting_master = r.enable_acting_master.unwrap_or(false);
-        group.zone = r.zone.clone();
-        group
-            .addr_by_broker_id
-            .retain(|id, addr| addr != broker_addr || id == broker_id);
-        let former = group
-            .addr_by_broker_id
-            .insert(*broker_id, broker_addr.clone());
-        let first = former.is_none();
-        let smallest = group.addr_by_broker_id.keys().next().copied();
-        let acting_master = group.enable_acting_master;
-        let name = Arc::clone(&group.broker_name);
-        let prime_slave = r.enable_acting_master.is_some()
-            && *broker_id != MASTER_ID
-            && smallest == Some(*broker_id);
+        group.enable_acting_master = registration.enable_acting_master.unwrap_or(false);
+        group.zone = registration.zone.clone();
 
-        if *broker_id == MASTER_ID || prime_slave {
-            let changed = self
-                .live_brokers
-                .get(&key)
-                .is_none_or(|l| l.data_version != r.data_version);
-            if options.delete_topic_with_registration {
-                self.delete_missing(&r);
-            }
-            for (topic, config) in &r.topics {
-                let queues = self.topics.get_mut(topic.as_str());
-                let unknown = !queues.as_ref().is_some_and(|q| q.contains(broker_name));
-                if unknown && room == 0 {
-                    omitted_routes = Some(TooManyRoutes(options.max_routes));
-                    continue;
-                }
-                room -= usize::from(unknown);
-                if first || changed || unknown {
-                    let mut perm = config.perm;
-                    if prime_slave && acting_master {
-                        perm &= !PERM_WRITE;
-                    }
-                    let queue = BrokerQueueData {
-                        broker_name: Arc::clone(&name),
-                        read_queue_nums: config.read_queue_nums,
-                        write_queue_nums: config.write_queue_nums,
-                        perm,
-                        topic_sys_flag: config.topic_sys_flag,
-                    };
-                    match queues {
-                        Some(queues) => queues.insert(queue),
-                        None => {
-                            let queues = self.topics.entry(topic.as_str().into()).or_default();
-                            queues.insert(queue);
-                        }
-                    }
-                }
-            }
-            self.update_mappings(&r);
-        }
+        // A broker whose id has changed, such as a promoted slave, loses its old id.
+        let members = &mut group.addr_by_broker_id;
+        let previous_min_id = members.keys().next().copied();
+        members.retain(|id, addr| addr != broker_addr || id == broker_id);
+        let previous_addr = members.insert(*broker_id, broker_addr.clone());
+        let has_min_id = members.keys().next() == Some(broker_id);
 
-        if *broker_id == MASTER_ID && is_full_registration(&r.topics) {
-            let limit = self.broker_groups.len() + MAX_MISSING_BROKER_GROUPS;
-            if r.topics.values().all(|topic| topic.perm & PERM_WRITE == 0) {
-                self.expected_broker_groups.remove(broker_name);
-            } else if self.expected_broker_groups.len() < limit {
-                self.expected_broker_groups.insert(broker_name.clone());
-            }
+        GroupJoin {
+            broker_name: Arc::clone(&group.broker_name),
+            previous_addr,
+            lowers_min_id: previous_min_id.is_some_and(|min_id| *broker_id < min_id),
+            is_prime_slave: registration.enable_acting_master.is_some()
+                && *broker_id != MASTER_ID
+                && has_min_id,
         }
-
-        let live = BrokerLiveInfo {
-            broker_name: broker_name.clone(),
-            broker_id: *broker_id,
-            last_update_ms: now_ms,
-            heartbeat_timeout_ms: r
-                .heartbeat_timeout_ms
-                .filter(|t| *t > 0)
-                .unwrap_or(DEFAULT_BROKER_EXPIRED_MS),
-            data_version: r.data_version,
-            connection: self
-                .live_brokers
-                .get(&key)
-                .map_or(r.connection, |l| l.connection.max(r.connection)),
-            ha_server_addr: r.ha_server_addr.clone(),
-            grpc_port: r.grpc_port,
-        };
-        self.live_brokers.insert(key.clone(), live);
-        if r.filter_servers.is_empty() {
-            self.filter_servers.remove(&key);
-        } else {
-            self.filter_servers.insert(key, r.filter_servers.clone());
-        }
-
-        let mut registered = RegisterBrokerResult {
-            replaced_broker_addr: former
-                .filter(|addr| addr != broker_addr && self.has_live_conflict(&r, addr, now_ms)),
-            omitted_routes,
-            ..RegisterBrokerResult::default()
-        };
-        if *broker_id != MASTER_ID
-            && let Some(master) = self
-                .broker_groups
-                .get(broker_name)
-                .and_then(|g| g.addr_by_broker_id.get(&MASTER_ID))
-            && let Some(live) = self.live_brokers.get(&BrokerAddrInfo {
-                cluster: cluster.clone(),
-                addr: master.clone(),
-            })
-        {
-            registered.master_addr = Some(master.clone());
-            registered.ha_server_addr = Some(live.ha_server_addr.clone());
-        }
-        if smallest_before.is_some_and(|before| *broker_id < before) {
-            registered.min_broker_id_change =
-                self.min_broker_id_notice(broker_name, None, Some(r.ha_server_addr.clone()));
-        }
-        Ok(registered)
     }
 
-    /// The number of pairs of a topic and a broker group. Each has a reference to the group's name.
+    /// Adds or updates the queues of the registration's topics, creating at most `free_routes` new
+    /// routes. Returns whether any topic was omitted because of that limit.
+    fn update_queues(
+        &mut self,
+        registration: &BrokerRegistration,
+        key: &BrokerAddrInfo,
+        join: &GroupJoin,
+        mut free_routes: usize,
+    ) -> bool {
+        let has_new_version = self
+            .live_brokers
+            .get(key)
+            .is_none_or(|live| live.data_version != registration.data_version);
+        let updates_existing_routes = join.previous_addr.is_none() || has_new_version;
+        let is_acting_master =
+            join.is_prime_slave && registration.enable_acting_master == Some(true);
+
+        let mut has_omitted_topics = false;
+        for (topic, config) in &registration.topics {
+            let existing = self.topics.get_mut(topic.as_str());
+            let has_route = existing
+                .as_ref()
+                .is_some_and(|queues| queues.contains(&registration.broker_name));
+            if has_route {
+                if !updates_existing_routes {
+                    continue;
+                }
+            } else if free_routes == 0 {
+                has_omitted_topics = true;
+                continue;
+            } else {
+                free_routes -= 1;
+            }
+
+            // An acting master serves only reads.
+            let perm = if is_acting_master {
+                config.perm & !PERM_WRITE
+            } else {
+                config.perm
+            };
+            let queue = BrokerQueueData {
+                broker_name: Arc::clone(&join.broker_name),
+                read_queue_nums: config.read_queue_nums,
+                write_queue_nums: config.write_queue_nums,
+                perm,
+                topic_sys_flag: config.topic_sys_flag,
+            };
+
+            match existing {
+                Some(queues) => queues.insert(queue),
+                None => {
+                    let queues = self.topics.entry(topic.as_str().into()).or_default();
+                    queues.insert(queue);
+                }
+            }
+        }
+        has_omitted_topics
+    }
+
+    /// Records, from a master's full registration, whether its group is expected to stay.
+    fn update_expected_groups(&mut self, registration: &BrokerRegistration) {
+        let limit = self.broker_groups.len() + MAX_MISSING_BROKER_GROUPS;
+        let is_read_only = registration
+            .topics
+            .values()
+            .all(|topic| topic.perm & PERM_WRITE == 0);
+        if is_read_only {
+            self.expected_broker_groups
+                .remove(&registration.broker_name);
+        } else if self.expected_broker_groups.len() < limit {
+            self.expected_broker_groups
+                .insert(registration.broker_name.clone());
+        }
+    }
+
+    /// Stores the broker's liveness, data version, connection and filter servers.
+    fn update_live_info(
+        &mut self,
+        registration: &BrokerRegistration,
+        key: BrokerAddrInfo,
+        now_ms: i64,
+    ) {
+        let heartbeat_timeout_ms = registration
+            .heartbeat_timeout_ms
+            .filter(|timeout| *timeout > 0)
+            .unwrap_or(DEFAULT_BROKER_EXPIRED_MS);
+        let newest_connection = match self.live_brokers.get(&key) {
+            Some(previous) => previous.connection.max(registration.connection),
+            None => registration.connection,
+        };
+
+        let live = BrokerLiveInfo {
+            broker_name: registration.broker_name.clone(),
+            broker_id: registration.broker_id,
+            last_update_ms: now_ms,
+            heartbeat_timeout_ms,
+            data_version: registration.data_version,
+            connection: newest_connection,
+            ha_server_addr: registration.ha_server_addr.clone(),
+            grpc_port: registration.grpc_port,
+        };
+        self.live_brokers.insert(key.clone(), live);
+
+        if registration.filter_servers.is_empty() {
+            self.filter_servers.remove(&key);
+        } else {
+            self.filter_servers
+                .insert(key, registration.filter_servers.clone());
+        }
+    }
+
+    /// The address and the entry of the master of the registration's group, if it is live.
+    fn live_master(&self, registration: &BrokerRegistration) -> Option<(&str, &BrokerLiveInfo)> {
+        let addr = self.member_addr(&registration.broker_name, MASTER_ID)?;
+        Some((addr, self.live_info(&registration.cluster, addr)?))
+    }
+
+    /// The address of the member `broker_id` of a group.
+    fn member_addr(&self, broker_name: &str, broker_id: i64) -> Option<&str> {
+        let group = self.broker_groups.get(broker_name)?;
+        group.addr_by_broker_id.get(&broker_id).map(String::as_str)
+    }
+
+    fn live_info(&self, cluster: &str, addr: &str) -> Option<&BrokerLiveInfo> {
+        self.live_brokers.get(&BrokerAddrInfo::new(cluster, addr))
+    }
+
+    /// The number of routes, that is, pairs of a topic and a broker group. Each route holds one
+    /// reference to its group's name, so the reference counts give the number.
     fn route_count(&self) -> usize {
         let routes = |group: &BrokerGroupRouteEntry| Arc::strong_count(&group.broker_name) - 1;
         self.broker_groups.values().map(routes).sum()
     }
 
-    /// Whether the former holder of this name and id is still there. A new leader of a group is no
-    /// rival: its state version is higher.
-    fn has_live_conflict(&self, r: &BrokerRegistration, former: &str, now_ms: i64) -> bool {
-        let key = BrokerAddrInfo {
-            cluster: r.cluster.clone(),
-            addr: former.to_owned(),
+    /// Whether the previous holder of the registration's name and id, at `previous_addr`, is still
+    /// live. A group's new leader is not in conflict with the old one, because its state version is
+    /// higher.
+    fn has_live_conflict(
+        &self,
+        registration: &BrokerRegistration,
+        previous_addr: &str,
+        now_ms: i64,
+    ) -> bool {
+        let Some(holder) = self.live_info(&registration.cluster, previous_addr) else {
+            return false;
         };
-        self.live_brokers.get(&key).is_some_and(|live| {
-            live.connection != r.connection
-                && (&live.broker_name, live.broker_id) == (&r.broker_name, r.broker_id)
-                && live.data_version.state_version == r.data_version.state_version
-                && live
-                    .last_update_ms
-                    .saturating_add(live.heartbeat_timeout_ms)
-                    >= now_ms
-        })
+
+        let has_same_identity = holder.broker_name == registration.broker_name
+            && holder.broker_id == registration.broker_id;
+        has_same_identity
+            && holder.connection != registration.connection
+            && holder.data_version.state_version == registration.data_version.state_version
+            && !holder.is_expired(now_ms)
     }
 
-    /// Takes the mappings of static topics. A complete table also ends those that it lacks, or a new
-    /// topic of the same name would look static.
-    fn update_mappings(&mut self, r: &BrokerRegistration) {
-        let is_covered = |topic: &str| match &r.covered_topic_name_range {
-            Some(part) => {
-                part.after.as_deref().is_none_or(|after| topic > after)
-                    && part.up_to.as_deref().is_none_or(|up_to| topic <= up_to)
+    /// Stores the broker's mappings of static topics. A complete table also removes the mappings
+    /// that it lacks; otherwise a new topic of the same name would look static.
+    fn update_mappings(&mut self, registration: &BrokerRegistration) {
+        let is_covered = |topic: &str| match &registration.covered_topic_name_range {
+            Some(range) => {
+                range.after.as_deref().is_none_or(|after| topic > after)
+                    && range.up_to.as_deref().is_none_or(|up_to| topic <= up_to)
             }
-            None => is_full_registration(&r.topics),
+            None => is_full_registration(&registration.topics),
         };
-        self.remove_mappings(|topic, broker| broker == r.broker_name && is_covered(topic));
-        for (topic, mapping) in &r.static_topic_mappings {
+        self.remove_mappings(|topic, broker| {
+            broker == registration.broker_name && is_covered(topic)
+        });
+
+        for (topic, mapping) in &registration.static_topic_mappings {
             let queues = self.topics.get(topic.as_str());
-            if !queues.is_some_and(|queues| queues.contains(&r.broker_name)) {
+            if !queues.is_some_and(|queues| queues.contains(&registration.broker_name)) {
                 continue;
             }
             let brokers = self.static_topic_mappings.entry(topic.clone()).or_default();
-            brokers.insert(r.broker_name.clone(), mapping.clone());
+            brokers.insert(registration.broker_name.clone(), mapping.clone());
         }
     }
 
-    /// `is_gone` gets the names of the topic and the broker.
+    /// Removes the static topic mappings for which `is_gone(topic, broker_name)` is true.
     fn remove_mappings(&mut self, is_gone: impl Fn(&str, &str) -> bool) {
         self.static_topic_mappings.retain(|topic, brokers| {
             brokers.retain(|broker, _| !is_gone(topic, broker));
@@ -432,34 +556,42 @@ impl RouteInfoManager {
     }
 
     /// Removes the topics that a broker's complete table no longer contains.
-    fn delete_missing(&mut self, r: &BrokerRegistration) {
+    fn delete_missing(&mut self, registration: &BrokerRegistration) {
+        // Removes this broker's queues from a topic that it no longer has, and returns whether the
+        // topic still has any queues.
         let keep = |topic: &str, queues: &mut TopicQueueDataByBroker| {
-            r.topics.contains_key(topic) || queues.retain(|name| name != r.broker_name)
+            registration.topics.contains_key(topic)
+                || queues.retain(|name| name != registration.broker_name)
         };
-        let Some(part) = &r.covered_topic_name_range else {
-            if is_full_registration(&r.topics) {
+
+        let Some(covered) = &registration.covered_topic_name_range else {
+            if is_full_registration(&registration.topics) {
                 self.topics.retain(|topic, queues| keep(topic, queues));
             }
             return;
         };
-        let after = part.after.as_deref();
-        let up_to = part.up_to.as_deref();
+
+        let after = covered.after.as_deref();
+        let up_to = covered.up_to.as_deref();
+
+        // `range_mut` panics if the start is after the end.
         if after
             .zip(up_to)
             .is_some_and(|(after, up_to)| after >= up_to)
         {
             return;
         }
+
         let range = (
             after.map_or(Bound::Unbounded, Bound::Excluded),
             up_to.map_or(Bound::Unbounded, Bound::Included),
         );
-        let emptied: Vec<Box<str>> = self
+        let emptied_topics: Vec<Box<str>> = self
             .topics
             .range_mut::<str, _>(range)
             .filter_map(|(topic, queues)| (!keep(topic, queues)).then(|| topic.clone()))
             .collect();
-        for topic in emptied {
+        for topic in emptied_topics {
             self.topics.remove(&topic);
         }
     }
@@ -469,109 +601,119 @@ impl RouteInfoManager {
         &mut self,
         batch: &[BrokerUnregistration],
     ) -> Vec<MinBrokerIdChangeNotification> {
-        let mut removed: BTreeSet<&str> = BTreeSet::new();
-        let mut reduced: BTreeSet<&str> = BTreeSet::new();
-        let mut smallest_left: BTreeMap<&str, &str> = BTreeMap::new();
-        for u in batch {
-            let key = BrokerAddrInfo {
-                cluster: u.cluster.clone(),
-                addr: u.broker_addr.clone(),
-            };
-            let moved = |owner| {
-                self.live_brokers
-                    .get(&key)
-                    .is_none_or(|l| l.connection != owner)
-            };
-            if u.closed_connection.is_some_and(moved) {
+        let mut removed_groups: BTreeSet<&str> = BTreeSet::new();
+        let mut shrunk_groups: BTreeSet<&str> = BTreeSet::new();
+        // The groups that lose the member with the lowest id, each with that member's address.
+        let mut departed_min_members: BTreeMap<&str, &str> = BTreeMap::new();
+
+        for broker in batch {
+            let key = BrokerAddrInfo::new(&broker.cluster, &broker.broker_addr);
+            let owner = self.live_brokers.get(&key).map(|live| live.connection);
+            let is_stale = broker.closed_connection.is_some() && broker.closed_connection != owner;
+            if is_stale {
                 continue;
             }
+
             self.live_brokers.remove(&key);
             self.filter_servers.remove(&key);
-            let mut emptied = false;
-            if let Some(group) = self.broker_groups.get_mut(&u.broker_name) {
-                if group
-                    .addr_by_broker_id
-                    .first_key_value()
-                    .is_some_and(|(_, addr)| *addr == u.broker_addr)
-                {
-                    smallest_left.insert(&u.broker_name, &u.broker_addr);
-                }
-                group
-                    .addr_by_broker_id
-                    .retain(|_, addr| *addr != u.broker_addr);
-                emptied = group.addr_by_broker_id.is_empty();
+
+            let Some(group) = self.broker_groups.get_mut(&broker.broker_name) else {
+                continue;
+            };
+            let members = &mut group.addr_by_broker_id;
+            if members.values().next() == Some(&broker.broker_addr) {
+                departed_min_members.insert(&broker.broker_name, &broker.broker_addr);
             }
-            if emptied {
-                self.broker_groups.remove(&u.broker_name);
-                if let Some(names) = self.broker_names_by_cluster.get_mut(&u.cluster) {
-                    names.remove(&u.broker_name);
-                    if names.is_empty() {
-                        self.broker_names_by_cluster.remove(&u.cluster);
-                    }
-                }
-                removed.insert(&u.broker_name);
-                reduced.remove(u.broker_name.as_str());
-            } else if self.broker_groups.contains_key(&u.broker_name) {
-                reduced.insert(&u.broker_name);
+            members.retain(|_, addr| *addr != broker.broker_addr);
+
+            if members.is_empty() {
+                self.remove_group(&broker.cluster, &broker.broker_name);
+                removed_groups.insert(&broker.broker_name);
+                shrunk_groups.remove(broker.broker_name.as_str());
+            } else {
+                shrunk_groups.insert(&broker.broker_name);
             }
         }
-        let masterless: BTreeSet<&str> = reduced
+
+        self.clean_routes(&removed_groups, shrunk_groups);
+
+        departed_min_members
             .into_iter()
-            .filter(|name| {
-                self.broker_groups.get(*name).is_some_and(|g| {
-                    g.enable_acting_master && !g.addr_by_broker_id.contains_key(&MASTER_ID)
-                })
-            })
-            .collect();
-        if !removed.is_empty() || !masterless.is_empty() {
-            self.topics.retain(|_, queues| {
-                for name in &masterless {
-                    if let Some(queue) = queues.get_mut(name) {
-                        queue.perm &= !PERM_WRITE;
-                    }
-                }
-                queues.retain(|name| !removed.contains(name))
-            });
-            self.remove_mappings(|_, broker| removed.contains(broker));
-        }
-        smallest_left
-            .into_iter()
-            .filter_map(|(name, offline)| {
-                self.min_broker_id_notice(name, Some(offline.to_owned()), None)
+            .filter_map(|(name, offline_addr)| {
+                self.min_broker_id_notice(name, Some(offline_addr.to_owned()), None)
             })
             .collect()
     }
 
+    /// Removes a group, and its cluster if that has no other group.
+    fn remove_group(&mut self, cluster: &str, broker_name: &str) {
+        self.broker_groups.remove(broker_name);
+        if let Some(names) = self.broker_names_by_cluster.get_mut(cluster) {
+            names.remove(broker_name);
+            if names.is_empty() {
+                self.broker_names_by_cluster.remove(cluster);
+            }
+        }
+    }
+
+    /// Deletes the routes of `removed_groups`, and makes the routes of `shrunk_groups` read-only if
+    /// only an acting master is left.
+    fn clean_routes(&mut self, removed_groups: &BTreeSet<&str>, shrunk_groups: BTreeSet<&str>) {
+        let masterless_groups: BTreeSet<&str> = shrunk_groups
+            .into_iter()
+            .filter(|name| {
+                self.broker_groups.get(*name).is_some_and(|group| {
+                    group.enable_acting_master && !group.addr_by_broker_id.contains_key(&MASTER_ID)
+                })
+            })
+            .collect();
+        if removed_groups.is_empty() && masterless_groups.is_empty() {
+            return;
+        }
+
+        self.topics.retain(|_, queues| {
+            for name in &masterless_groups {
+                if let Some(queue) = queues.get_mut(name) {
+                    queue.perm &= !PERM_WRITE;
+                }
+            }
+            queues.retain(|name| !removed_groups.contains(name))
+        });
+        self.remove_mappings(|_, broker| removed_groups.contains(broker));
+    }
+
+    /// Builds the notification that a group's lowest broker id has changed. `offline_addr` is the
+    /// broker that has left, if any. `ha_addr` defaults to that of the member with the lowest id.
     fn min_broker_id_notice(
         &self,
         broker_name: &str,
-        offline: Option<String>,
-        ha: Option<String>,
+        offline_addr: Option<String>,
+        ha_addr: Option<String>,
     ) -> Option<MinBrokerIdChangeNotification> {
         let group = self.broker_groups.get(broker_name)?;
-        let (id, addr) = group.addr_by_broker_id.first_key_value()?;
-        let live = |addr: &String| {
-            self.live_brokers.get(&BrokerAddrInfo {
-                cluster: group.cluster.clone(),
-                addr: addr.clone(),
-            })
-        };
-        let ha = ha.or_else(|| live(addr).map(|l| l.ha_server_addr.clone()));
-        // As upstream's `chooseBrokerAddrsToNotify`: if a broker left, all others are notified; if
-        // one came, all except that one.
-        let tell = group
+        let (min_id, min_addr) = group.addr_by_broker_id.first_key_value()?;
+        let ha_broker_addr = ha_addr.or_else(|| {
+            let live = self.live_info(&group.cluster, min_addr)?;
+            Some(live.ha_server_addr.clone())
+        });
+
+        // As in upstream's `chooseBrokerAddrsToNotify`: if a broker has left, all remaining members
+        // are notified. If one has joined, all others are.
+        let recipients = group
             .addr_by_broker_id
             .iter()
-            .filter(|(member, _)| offline.is_some() || *member != id)
-            .filter_map(|(_, a)| live(a))
-            .map(|l| l.connection);
+            .filter(|(id, _)| offline_addr.is_some() || *id != min_id)
+            .filter_map(|(_, addr)| self.live_info(&group.cluster, addr))
+            .map(|live| live.connection)
+            .collect();
+
         Some(MinBrokerIdChangeNotification {
             broker_name: broker_name.to_owned(),
-            min_broker_id: *id,
-            min_broker_addr: addr.clone(),
-            recipients: tell.collect(),
-            offline_broker_addr: offline,
-            ha_broker_addr: ha,
+            min_broker_id: *min_id,
+            min_broker_addr: min_addr.clone(),
+            recipients,
+            offline_broker_addr: offline_addr,
+            ha_broker_addr,
         })
     }
 
@@ -579,40 +721,33 @@ impl RouteInfoManager {
     pub fn registered_by(&self, connection: ConnectionId) -> Vec<BrokerUnregistration> {
         self.live_brokers
             .iter()
-            .filter(|(_, l)| l.connection == connection)
-            .map(|(k, l)| unregistration(k, l))
+            .filter(|(_, live)| live.connection == connection)
+            .map(|(key, live)| unregistration(key, live))
             .collect()
     }
 
-    /// The brokers that have been silent for longer than their timeout, with the connection that
-    /// each used (`owner`).
+    /// The brokers that have been silent for longer than their timeout. Each has its connection in
+    /// `closed_connection`.
     pub fn expired(&self, now_ms: i64) -> Vec<BrokerUnregistration> {
-        let late =
-            |l: &BrokerLiveInfo| l.last_update_ms.saturating_add(l.heartbeat_timeout_ms) < now_ms;
         self.live_brokers
             .iter()
-            .filter(|(_, l)| late(l))
-            .map(|(k, l)| unregistration(k, l))
+            .filter(|(_, live)| live.is_expired(now_ms))
+            .map(|(key, live)| unregistration(key, live))
             .collect()
     }
 
-    /// Notes that a broker is alive (322, 904). An unknown broker is ignored.
+    /// Records that a broker is alive (322, 904). An unknown broker is ignored.
     pub fn touch(&mut self, cluster: &str, addr: &str, now_ms: i64) {
-        if let Some(live) = self.live_brokers.get_mut(&BrokerAddrInfo {
-            cluster: cluster.to_owned(),
-            addr: addr.to_owned(),
-        }) {
+        if let Some(live) = self
+            .live_brokers
+            .get_mut(&BrokerAddrInfo::new(cluster, addr))
+        {
             live.last_update_ms = now_ms;
         }
     }
 
     pub fn data_version(&self, cluster: &str, addr: &str) -> Option<DataVersion> {
-        self.live_brokers
-            .get(&BrokerAddrInfo {
-                cluster: cluster.to_owned(),
-                addr: addr.to_owned(),
-            })
-            .map(|l| l.data_version)
+        self.live_info(cluster, addr).map(|live| live.data_version)
     }
 
     /// The route of a topic, without `orderTopicConf`; `None` if no broker has a queue of it.
@@ -626,28 +761,30 @@ impl RouteInfoManager {
             queue_datas: queues.iter().map(QueueData::from).collect(),
             ..TopicRouteData::default()
         };
+
         for queue in queues.iter() {
             let name = &*queue.broker_name;
             let Some(group) = self.broker_groups.get(name) else {
                 continue;
             };
-            let mut data = broker_data(name, group);
+
             for addr in group.addr_by_broker_id.values() {
-                let key = BrokerAddrInfo {
-                    cluster: group.cluster.clone(),
-                    addr: addr.clone(),
-                };
+                let key = BrokerAddrInfo::new(&group.cluster, addr);
                 if let Some(servers) = self.filter_servers.get(&key) {
                     route
                         .filter_server_table
                         .insert(addr.clone(), servers.clone());
                 }
             }
-            let acting = options.support_acting_master
+
+            // In a read-only group without a master, present the slave with the lowest id as the master.
+            let mut data = broker_data(name, group);
+            let allows_acting_master = options.support_acting_master
                 && group.enable_acting_master
                 && !topic.starts_with(SYNC_BROKER_MEMBER_GROUP_PREFIX);
-            if acting
-                && queue.perm & PERM_WRITE == 0
+            let is_read_only = queue.perm & PERM_WRITE == 0;
+            if allows_acting_master
+                && is_read_only
                 && !data.broker_addrs.contains_key(&MASTER_ID)
                 && let Some((_, addr)) = data.broker_addrs.pop_first()
             {
@@ -655,17 +792,14 @@ impl RouteInfoManager {
             }
             route.broker_datas.push(data);
         }
+
         route.topic_queue_mapping_by_broker = self.static_topic_mappings.get(topic).cloned();
         (!route.broker_datas.is_empty()).then_some(route)
     }
 
     /// The gRPC port of the broker with this address, if it has registered one.
     pub fn grpc_port(&self, cluster: &str, addr: &str) -> Option<u16> {
-        let key = BrokerAddrInfo {
-            cluster: cluster.to_owned(),
-            addr: addr.to_owned(),
-        };
-        self.live_brokers.get(&key)?.grpc_port
+        self.live_info(cluster, addr)?.grpc_port
     }
 
     /// The zone of a broker, for the route filter.
@@ -727,12 +861,12 @@ impl RouteInfoManager {
             list.insert(cluster.clone());
             list.extend(names.iter().cloned());
         }
-        (
-            list,
-            self.broker_groups
-                .values()
-                .find_map(|g| g.addr_by_broker_id.values().next().cloned()),
-        )
+
+        let any_broker_addr = self
+            .broker_groups
+            .values()
+            .find_map(|group| group.addr_by_broker_id.values().next().cloned());
+        (list, any_broker_addr)
     }
 
     pub fn unit_topics(&self) -> BTreeSet<String> {
@@ -747,12 +881,12 @@ impl RouteInfoManager {
         self.topics_by_flag(|flag| flag & FLAG_UNIT == 0 && flag & FLAG_UNIT_SUB != 0)
     }
 
-    /// Looks only at the first queue of a topic, as upstream does: the flag is the same in all of
-    /// them.
-    fn topics_by_flag(&self, wanted: impl Fn(i32) -> bool) -> BTreeSet<String> {
+    /// The topics whose system flag satisfies `predicate`. Like upstream, this looks only at a
+    /// topic's first queue, because the flag is the same in all of them.
+    fn topics_by_flag(&self, predicate: impl Fn(i32) -> bool) -> BTreeSet<String> {
         let matches = |queues: &TopicQueueDataByBroker| {
             let mut queues = queues.iter();
-            queues.next().is_some_and(|q| wanted(q.topic_sys_flag))
+            queues.next().is_some_and(|q| predicate(q.topic_sys_flag))
         };
         self.topics
             .iter()
@@ -779,26 +913,29 @@ impl RouteInfoManager {
                 }
             }
         }
+
+        // A topic without queues keeps no static mapping.
         if !self.topics.contains_key(topic) {
             self.static_topic_mappings.remove(topic);
         }
     }
 
-    /// REGISTER_TOPIC_IN_NAMESRV (217): queues on unknown brokers are ignored. At the limit, it can
-    /// only change routes.
+    /// REGISTER_TOPIC_IN_NAMESRV (217). Queues on unknown brokers are ignored. Once `maxRoutes` is
+    /// reached, only existing routes can be changed.
     pub fn register_topic(
         &mut self,
         topic: &str,
         queues: Vec<QueueData>,
         options: RouteInfoManagerOptions,
     ) -> Result<(), TooManyRoutes> {
-        let before = self.topics.get(topic);
-        let is_new = |queue: &&QueueData| !before.is_some_and(|q| q.contains(&queue.broker_name));
-        let new = queues.iter().filter(is_new).count();
-        if new > options.max_routes.saturating_sub(self.route_count()) {
+        let existing = self.topics.get(topic);
+        let is_new = |queue: &&QueueData| !existing.is_some_and(|q| q.contains(&queue.broker_name));
+        let new_route_count = queues.iter().filter(is_new).count();
+        if new_route_count > options.max_routes.saturating_sub(self.route_count()) {
             return Err(TooManyRoutes(options.max_routes));
         }
-        let known = queues.iter().filter_map(|queue| {
+
+        let queues_of_known_groups = queues.iter().filter_map(|queue| {
             Some(BrokerQueueData {
                 broker_name: Arc::clone(&self.broker_groups.get(&queue.broker_name)?.broker_name),
                 read_queue_nums: queue.read_queue_nums,
@@ -807,7 +944,7 @@ impl RouteInfoManager {
                 topic_sys_flag: queue.topic_sys_flag,
             })
         });
-        for queue in known {
+        for queue in queues_of_known_groups {
             self.topics.entry(topic.into()).or_default().insert(queue);
         }
         Ok(())
@@ -838,8 +975,8 @@ impl RouteInfoManager {
         count
     }
 
-    /// The groups that took messages, and of which no broker is registered any more.
-    /// [`Self::wipe_write_perm`] forgets one.
+    /// The groups that had writable topics, but no longer have a registered broker.
+    /// [`Self::wipe_write_perm`] removes a group from this list.
     pub fn missing_broker_groups(&self) -> Vec<String> {
         self.expected_broker_groups
             .iter()
@@ -867,6 +1004,7 @@ impl RouteInfoManager {
     fn check_invariants(&self) {
         let routes = self.topics.values().flat_map(TopicQueueDataByBroker::iter);
         assert_eq!(self.route_count(), routes.count());
+
         for (name, group) in &self.broker_groups {
             assert!(!group.addr_by_broker_id.is_empty(), "{name} has no address");
             assert!(
@@ -876,6 +1014,7 @@ impl RouteInfoManager {
                 "{name} is in no cluster"
             );
         }
+
         for (topic, queues) in &self.topics {
             assert!(queues.iter().next().is_some(), "{topic} has no queue");
             for name in queues.iter().map(|q| &*q.broker_name) {
@@ -885,6 +1024,7 @@ impl RouteInfoManager {
                 );
             }
         }
+
         assert!(
             self.broker_names_by_cluster
                 .values()
@@ -893,9 +1033,11 @@ impl RouteInfoManager {
     }
 }
 
-/// Tells a complete table from an increment, which has only the changed topics: a complete table
-/// contains the topics that every broker creates at start. Only a complete table may delete topics.
-/// Upstream deletes after an increment, too, and its documentation warns of that.
+/// Whether `topics` is a broker's complete table, as opposed to an increment with only the changed
+/// topics. A complete table contains the topics that every broker creates at start.
+///
+/// Only a complete table may delete topics. Upstream also deletes after an increment, and its
+/// documentation warns about that.
 fn is_full_registration(topics: &BTreeMap<String, TopicConfig>) -> bool {
     topics.len() > 1 && topics.contains_key(SELF_TEST_TOPIC)
 }

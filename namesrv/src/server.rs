@@ -72,24 +72,31 @@ impl HealthCheck for NamesrvHealthCheck {
             _ => Ok(()),
         }
     }
+
     fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.state.ready()
     }
+
     fn started(&self) -> Result<(), HealthProbeFailure> {
         Ok(())
     }
+
     fn metrics(&self) -> String {
         let state = &self.state;
         let sizes = state.routes.read().sizes();
         let mut page = state
             .metrics
             .page(sizes, &state.config.load().config_hash, &state.tls);
-        let missing = state.routes.read().missing_broker_groups().into_iter();
+
+        let missing_groups = state.routes.read().missing_broker_groups().into_iter();
         page.gauges(
             "rocketmq_namesrv_group_missing",
-            "1 for a broker group that took messages, and of which no broker is registered any more",
-            missing.map(|name| (vec![("broker_name", name)], 1_i64)).collect(),
+            "1 for a broker group that had writable topics but no longer has a registered broker",
+            missing_groups
+                .map(|name| (vec![("broker_name", name)], 1_i64))
+                .collect(),
         );
+
         if let Some(controller) = &self.controller {
             controller.add_metrics(&mut page);
         }
@@ -104,8 +111,9 @@ impl NameServer {
         Self::start_as(config, true, None)
     }
 
-    /// Starts the name server of a single broker behind a port mapping. `port` also
-    /// serves all requests, and its responses have the address that `published` returns.
+    /// Starts the name server of a single broker that is reached through a port mapping. `port` is
+    /// an additional port that serves all requests, but its responses contain the broker address
+    /// that `published` returns.
     pub async fn start_published(
         config: NamesrvConfig,
         port: u16,
@@ -114,8 +122,8 @@ impl NameServer {
         Self::start_as(config, true, Some((port, published)))
     }
 
-    /// Starts only the controller, like upstream's `mqcontroller`. [`NameServer::address`] is that
-    /// of its port.
+    /// Starts only the controller, like upstream's `mqcontroller`. [`NameServer::address`] is then
+    /// the address of the controller's port.
     pub async fn start_controller(mut config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
         config.enable_controller_in_namesrv = true;
         config.external_listeners.0.clear();
@@ -134,113 +142,64 @@ impl NameServer {
             .parse()
             .map_err(|_| NamesrvStartError::BindAddress(config.bind_address.clone()))?;
         let controller_settings = ControllerSettings::read(&config)?;
-        let file = (!config.tls_config_file.is_empty()).then(|| Path::new(&config.tls_config_file));
-        let (settings, warnings) = tls::TlsSettings::read(file, &config.tls_options)?;
-        for warning in warnings {
-            tracing::warn!("{warning}");
-        }
-        let tls = TlsContext::for_server(settings)?;
-        let http_port = config.http_port;
-        let http_port_by_default = config.http_port_by_default;
-        let defaults = ServerConfig::default();
-        let server = ServerConfig {
-            memory: memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within),
-            requires_authentication: tls.checks_peers(),
-            max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
-            // Producers and consumers ask only for routes.
-            is_server_request: Some(|code| code != protocol::request_code::GET_ROUTEINFO_BY_TOPIC),
-            idle_timeout: Duration::from_secs(config.server_channel_max_idle_time_seconds.max(1)),
-            tls: Some(Arc::clone(&tls)),
-            proxy_protocol: Some(config.proxy_protocol_trusted_addresses.parse()?),
-            ..defaults
-        };
+        let tls = load_tls(&config)?;
+        let server_config = build_server_config(&config, &tls)?;
         let kv = KvConfigManager::load(&config.kv_config_path)?;
-        let address = SocketAddr::new(ip, config.listen_port);
-        let main = serves_routes.then(|| bind(address, "listenPort"));
-        let (listener, bound) = main.transpose()?.unzip();
-        let mut listeners =
-            Vec::from_iter(listener.map(|own| (own, NamesrvListenerAudience::Internal, None)));
-        if let Some((port, published)) = published.filter(|(port, _)| *port != 0) {
-            let (own, _) = bind(SocketAddr::new(ip, port), "listenPort")?;
-            listeners.push((own, NamesrvListenerAudience::Published(published), None));
+
+        let configured_address = SocketAddr::new(ip, config.listen_port);
+        let mut listeners = Vec::new();
+        let mut main_address = None;
+        if serves_routes {
+            let (socket, address) = bind(configured_address, "listenPort")?;
+            main_address = Some(address);
+            listeners.push(RouteListener {
+                socket,
+                audience: NamesrvListenerAudience::Internal,
+                requires_tls: None,
+            });
         }
-        for external in config
-            .external_listeners
-            .0
-            .iter()
-            .filter(|own| own.port != 0)
-        {
-            let (own, _) = bind(SocketAddr::new(ip, external.port), "externalListeners")?;
-            let audience = NamesrvListenerAudience::External(external.name.clone());
-            listeners.push((own, audience, external.requires_tls));
-        }
+        listeners.extend(bind_additional_listeners(&config, ip, published)?);
+
+        // If a later step fails, the guard stops the tasks that are already running.
         let shutdown = CancellationToken::new();
         let stop_on_error = shutdown.clone().drop_guard();
-        let controller = match controller_settings {
-            None => None,
-            Some(mut settings) => {
-                let address = SocketAddr::new(ip, settings.port);
-                let (listener, address) = bind(address, "controllerDLegerPeers")?;
-                settings.set_port(address.port());
-                let started = ControllerServer::start(settings, listener, &server, &tls, &shutdown);
-                Some((address, started?))
-            }
-        };
+        let controller = controller_settings
+            .map(|settings| start_controller_server(settings, ip, &server_config, &tls, &shutdown))
+            .transpose()?;
 
-        let (state, waiting) = NamesrvState::new(config, kv, Arc::clone(&tls));
+        let http_address = SocketAddr::new(ip, config.http_port);
+        let is_default_http_port = config.http_port_by_default;
+        let (state, unregistrations) = NamesrvState::new(config, kv, Arc::clone(&tls));
         let health = Arc::new(NamesrvHealthCheck {
             state: state.clone(),
             controller: controller
                 .as_ref()
                 .map(|(_, server)| Arc::clone(&server.processor)),
         });
-        let http = match http_port {
-            0 => None,
-            port if http_port_by_default => {
-                http::serve_on_default_port(SocketAddr::new(ip, port), health.clone())
-            }
-            port => {
-                let address = SocketAddr::new(ip, port);
-                let started = http::serve(address, health.clone());
-                Some(started.map_err(|source| NamesrvStartError::Listen {
-                    address,
-                    purpose: "httpPort",
-                    source,
-                })?)
-            }
-        };
-        let in_hand = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
-        let accept = |(listener, audience, requires_tls)| {
-            let processor = Arc::new(NamesrvRequestProcessor {
-                pending_file_write_byte_permits: in_hand.clone(),
-                state: state.clone(),
-                listener_exposure: audience,
-                controller: health.controller.clone(),
-            });
-            let server = ServerConfig {
-                requires_tls,
-                ..server.clone()
-            };
-            let token = shutdown.clone();
-            runtime::task::spawn(async move {
-                if let Err(e) = serve(listener, server, processor, token).await {
-                    tracing::error!("the listener failed: {e}");
-                }
-            })
-        };
-        let address = bound
-            .or(controller.as_ref().map(|c| c.0))
-            .unwrap_or(address);
-        let mut tasks = Vec::from_iter(listeners.into_iter().map(accept));
+        let http = start_http(http_address, is_default_http_port, health.clone())?;
+
+        let mut tasks = spawn_listeners(
+            listeners,
+            &server_config,
+            &state,
+            health.controller.as_ref(),
+            &shutdown,
+        );
         tasks.push(runtime::task::spawn(
-            state.clone().run_unregistrations(waiting, shutdown.clone()),
+            state
+                .clone()
+                .run_unregistrations(unregistrations, shutdown.clone()),
         ));
         tasks.push(runtime::task::spawn(state.run_scan(shutdown.clone())));
         tasks.push(runtime::task::spawn(tls.watch(shutdown.clone())));
+
+        let controller_address = controller.as_ref().map(|(address, _)| *address);
         Ok(Self {
             shutdown: stop_on_error.disarm(),
             controller,
-            address,
+            address: main_address
+                .or(controller_address)
+                .unwrap_or(configured_address),
             health,
             http,
             tasks,
@@ -264,8 +223,8 @@ impl NameServer {
             .map(http::HealthAndMetricsHttpServer::address)
     }
 
-    /// The result of `/livez`. Unlike `/readyz` it does not wait for brokers, which may be started
-    /// only when it succeeds.
+    /// The result of `/livez`. Unlike `/readyz`, it does not wait for brokers, because they may not
+    /// be started until this probe succeeds.
     pub(crate) fn liveness_probe(&self) -> impl Fn() -> Result<(), HealthProbeFailure> + use<> {
         let health = Arc::clone(&self.health);
         move || health.live()
@@ -291,15 +250,161 @@ impl NameServer {
     }
 }
 
+/// A bound port that serves routes.
+struct RouteListener {
+    socket: TcpListener,
+    audience: NamesrvListenerAudience,
+    /// Overrides `tls.server.mode` for plaintext connections.
+    requires_tls: Option<bool>,
+}
+
+/// Reads the TLS settings, logs their warnings, and loads the certificates.
+fn load_tls(config: &NamesrvConfig) -> Result<Arc<TlsContext>, tls::TlsSetupError> {
+    let file = (!config.tls_config_file.is_empty()).then(|| Path::new(&config.tls_config_file));
+    let (settings, warnings) = tls::TlsSettings::read(file, &config.tls_options)?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    TlsContext::for_server(settings)
+}
+
+/// The connection settings that all ports of the name server start from.
+fn build_server_config(
+    config: &NamesrvConfig,
+    tls: &Arc<TlsContext>,
+) -> Result<ServerConfig, NamesrvStartError> {
+    let defaults = ServerConfig::default();
+    Ok(ServerConfig {
+        memory: memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within),
+        requires_authentication: tls.checks_peers(),
+        max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
+        // Producers and consumers ask only for routes.
+        is_server_request: Some(|code| code != protocol::request_code::GET_ROUTEINFO_BY_TOPIC),
+        idle_timeout: Duration::from_secs(config.server_channel_max_idle_time_seconds.max(1)),
+        tls: Some(Arc::clone(tls)),
+        proxy_protocol: Some(config.proxy_protocol_trusted_addresses.parse()?),
+        ..defaults
+    })
+}
+
+/// Binds the published port and the ports of `externalListeners`. Port 0 disables a listener.
+fn bind_additional_listeners(
+    config: &NamesrvConfig,
+    ip: IpAddr,
+    published: Option<(u16, BrokerAddressByClientIpFn)>,
+) -> Result<Vec<RouteListener>, NamesrvStartError> {
+    let mut listeners = Vec::new();
+
+    if let Some((port, broker_address)) = published
+        && port != 0
+    {
+        let (socket, _) = bind(SocketAddr::new(ip, port), "listenPort")?;
+        listeners.push(RouteListener {
+            socket,
+            audience: NamesrvListenerAudience::Published(broker_address),
+            requires_tls: None,
+        });
+    }
+
+    for external in &config.external_listeners.0 {
+        if external.port == 0 {
+            continue;
+        }
+        let (socket, _) = bind(SocketAddr::new(ip, external.port), "externalListeners")?;
+        listeners.push(RouteListener {
+            socket,
+            audience: NamesrvListenerAudience::External(external.name.clone()),
+            requires_tls: external.requires_tls,
+        });
+    }
+    Ok(listeners)
+}
+
+/// Binds the controller's port and starts the controller. Returns it with the bound address.
+fn start_controller_server(
+    mut settings: ControllerSettings,
+    ip: IpAddr,
+    server_config: &ServerConfig,
+    tls: &Arc<TlsContext>,
+    shutdown: &CancellationToken,
+) -> Result<(SocketAddr, ControllerServer), NamesrvStartError> {
+    let (listener, address) = bind(SocketAddr::new(ip, settings.port), "controllerDLegerPeers")?;
+    settings.set_port(address.port());
+    let controller = ControllerServer::start(settings, listener, server_config, tls, shutdown)?;
+    Ok((address, controller))
+}
+
+/// Starts the server for probes and metrics. Returns `None` if the port is 0, or if it is the
+/// default port and cannot be used.
+fn start_http(
+    address: SocketAddr,
+    is_default_port: bool,
+    health: Arc<dyn HealthCheck>,
+) -> Result<Option<http::HealthAndMetricsHttpServer>, NamesrvStartError> {
+    if address.port() == 0 {
+        return Ok(None);
+    }
+    if is_default_port {
+        return Ok(http::serve_on_default_port(address, health));
+    }
+
+    let server = http::serve(address, health).map_err(|source| NamesrvStartError::Listen {
+        address,
+        purpose: "httpPort",
+        source,
+    })?;
+    Ok(Some(server))
+}
+
+/// Spawns a task for each listener, which serves it until `shutdown` is cancelled.
+fn spawn_listeners(
+    listeners: Vec<RouteListener>,
+    server_config: &ServerConfig,
+    state: &Arc<NamesrvState>,
+    controller: Option<&Arc<ControllerRequestProcessor>>,
+    shutdown: &CancellationToken,
+) -> Vec<JoinHandle<()>> {
+    // All listeners share one limit on pending file writes.
+    let write_permits = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
+
+    let mut tasks = Vec::new();
+    for RouteListener {
+        socket,
+        audience,
+        requires_tls,
+    } in listeners
+    {
+        let processor = Arc::new(NamesrvRequestProcessor {
+            pending_file_write_byte_permits: Arc::clone(&write_permits),
+            state: Arc::clone(state),
+            listener_exposure: audience,
+            controller: controller.cloned(),
+        });
+        let config = ServerConfig {
+            requires_tls,
+            ..server_config.clone()
+        };
+
+        let shutdown = shutdown.clone();
+        tasks.push(runtime::task::spawn(async move {
+            if let Err(e) = serve(socket, config, processor, shutdown).await {
+                tracing::error!("the listener failed: {e}");
+            }
+        }));
+    }
+    tasks
+}
+
+/// Binds a port. `purpose` is the configuration key that an error names.
 fn bind(
     address: SocketAddr,
     purpose: &'static str,
 ) -> Result<(TcpListener, SocketAddr), NamesrvStartError> {
-    let failed = |source| NamesrvStartError::Listen {
+    let listen_error = |source| NamesrvStartError::Listen {
         address,
         purpose,
         source,
     };
-    let (listener, address) = listen::bind(address).map_err(failed)?;
-    Ok((listener.register().map_err(failed)?, address))
+    let (listener, address) = listen::bind(address).map_err(listen_error)?;
+    Ok((listener.register().map_err(listen_error)?, address))
 }

@@ -1,5 +1,5 @@
-//! The state that all connections of a name server share. It also removes brokers in batches and
-//! searches for silent brokers.
+//! The state that all connections of a name server share, and the tasks that unregister brokers in
+//! batches and expire silent ones.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,8 +39,8 @@ pub(crate) struct NamesrvState {
     pub(crate) metrics: NamesrvMetrics,
     pub(crate) tls: Arc<TlsContext>,
     pub(crate) ignored_namespaces: IgnoredNamespaceLog,
-    /// Connections through which brokers registered. They are needed to close those of silent
-    /// brokers and to notify members (905).
+    /// The connections through which brokers have registered. They are needed to disconnect expired
+    /// brokers and to notify group members (905).
     broker_connections: Mutex<HashMap<ConnectionId, Weak<Connection>>>,
     unregistration_queue: mpsc::Sender<BrokerUnregistration>,
     has_any_broker_registered: AtomicBool,
@@ -58,6 +58,7 @@ impl NamesrvState {
             .unwrap_or(usize::MAX)
             .clamp(1, 1 << 20);
         let (unregistrations, receiver) = mpsc::channel(capacity);
+
         let state = Self {
             config: ArcSwap::from_pointee(config),
             routes: RwLock::default(),
@@ -98,36 +99,41 @@ impl NamesrvState {
         connection: &Arc<Connection>,
         config: &NamesrvConfig,
     ) -> Result<RegisterBrokerResult, RegistrationError> {
-        // The connection is stored before the entry, so every entry that can be found has its
+        // Store the connection before the broker's entry, so that every visible entry has its
         // connection.
         self.broker_connections
             .lock()
             .insert(connection.id(), Arc::downgrade(connection));
-        let mut registered =
+
+        let mut result =
             self.routes
                 .write()
                 .register(registration, self.options(config), self.now_ms())?;
+
         self.has_any_broker_registered
             .store(true, Ordering::Release);
-        self.notify_min_broker_id_changed(registered.min_broker_id_change.take());
-        Ok(registered)
+        self.notify_min_broker_id_changed(result.min_broker_id_change.take());
+        Ok(result)
     }
 
-    /// Returns `false` when too many unregistrations are waiting.
+    /// Queues an unregistration. Returns `false` if the queue is full.
     pub(crate) fn submit(&self, unregistration: BrokerUnregistration) -> bool {
         self.unregistration_queue.try_send(unregistration).is_ok()
     }
 
+    /// Unregisters the brokers that registered through a connection that has closed.
     pub(crate) fn connection_closed(&self, connection: ConnectionId) {
         self.broker_connections.lock().remove(&connection);
-        let gone = self.routes.read().registered_by(connection);
-        if gone.is_empty() {
+        let brokers = self.routes.read().registered_by(connection);
+        if brokers.is_empty() {
             return;
         }
-        // When the queue is full, a dead broker is removed from the routes at once.
-        let overflow: Vec<_> = gone
+
+        // If the queue is full, remove the broker directly, so that no dead broker stays in the
+        // routes.
+        let overflow: Vec<_> = brokers
             .into_iter()
-            .filter(|u| !self.submit(u.clone()))
+            .filter(|broker| !self.submit(broker.clone()))
             .collect();
         if !overflow.is_empty() {
             self.unregister(&overflow);
@@ -135,14 +141,15 @@ impl NamesrvState {
     }
 
     fn unregister(&self, batch: &[BrokerUnregistration]) {
-        for u in batch {
+        for broker in batch {
             tracing::info!(
                 "the broker {} of {} (brokerId {}) has left",
-                u.broker_addr,
-                u.broker_name,
-                u.broker_id
+                broker.broker_addr,
+                broker.broker_name,
+                broker.broker_id
             );
         }
+
         let notices = self.routes.write().unregister(batch);
         self.notify_min_broker_id_changed(notices);
     }
@@ -154,6 +161,7 @@ impl NamesrvState {
         if !self.config.load().notify_min_broker_id_changed {
             return;
         }
+
         for notice in notices {
             let mut command = RemotingCommand::request(request::NOTIFY_MIN_BROKER_ID_CHANGE)
                 .with_ext("minBrokerId", notice.min_broker_id.to_string())
@@ -165,11 +173,12 @@ impl NamesrvState {
             if let Some(addr) = notice.ha_broker_addr {
                 command = command.with_ext("haBrokerAddr", addr);
             }
-            let brokers = self.broker_connections.lock();
+
+            let connections = self.broker_connections.lock();
             for connection in notice
                 .recipients
                 .iter()
-                .filter_map(|id| brokers.get(id)?.upgrade())
+                .filter_map(|id| connections.get(id)?.upgrade())
             {
                 connection.oneway(command.clone());
             }
@@ -182,6 +191,7 @@ impl NamesrvState {
         if self.routes.read().expired(now_ms).is_empty() {
             return;
         }
+
         // The search and the removal happen under one lock, so that a broker that registers in
         // between is kept.
         let (expired, notices) = {
@@ -190,33 +200,36 @@ impl NamesrvState {
             let notices = routes.unregister(&expired);
             (expired, notices)
         };
-        for u in &expired {
+
+        for broker in &expired {
             tracing::warn!(
                 "removed the broker {} of {} (brokerId {}), which has been silent for too long",
-                u.broker_addr,
-                u.broker_name,
-                u.broker_id
+                broker.broker_addr,
+                broker.broker_name,
+                broker.broker_id
             );
-            let connection = u
+            let connection = broker
                 .closed_connection
                 .and_then(|id| self.broker_connections.lock().get(&id)?.upgrade());
             if let Some(connection) = connection {
                 connection.close();
             }
         }
+
         self.notify_min_broker_id_changed(notices);
     }
 
-    /// Applies unregistrations, all that are waiting in one batch.
+    /// Applies queued unregistrations until `shutdown`. All that are waiting are applied as one
+    /// batch.
     pub(crate) async fn run_unregistrations(
         self: Arc<Self>,
-        mut waiting: mpsc::Receiver<BrokerUnregistration>,
+        mut queue: mpsc::Receiver<BrokerUnregistration>,
         shutdown: CancellationToken,
     ) {
         let mut batch = Vec::new();
         loop {
             tokio::select! {
-                received = waiting.recv_many(&mut batch, waiting.max_capacity()) => {
+                received = queue.recv_many(&mut batch, queue.max_capacity()) => {
                     if received == 0 {
                         return;
                     }
@@ -228,6 +241,7 @@ impl NamesrvState {
         }
     }
 
+    /// Periodically expires silent brokers, until `shutdown`.
     pub(crate) async fn run_scan(self: Arc<Self>, shutdown: CancellationToken) {
         let mut pause = FIRST_SCAN;
         while shutdown
@@ -241,19 +255,20 @@ impl NamesrvState {
         }
     }
 
-    /// Answers a change of the KV tables. A failure is also logged, because the client may ignore
-    /// the response.
+    /// Turns the result of a KV change into a response. A failure is also logged, because the
+    /// client may ignore the response.
     pub(crate) fn kv_stored(
         &self,
-        stored: Result<(), kv_config::KvConfigError>,
+        result: Result<(), kv_config::KvConfigError>,
     ) -> RemotingCommand {
         let mut outage = self.kv_failure_log_throttle.lock();
-        let Err(error) = stored else {
+        let Err(error) = result else {
             if outage.record_success(Instant::now()).is_some() {
                 tracing::info!("the KV tables are saved again");
             }
             return RemotingCommand::response(response::SUCCESS);
         };
+
         if outage.record_failure(Instant::now(), &error.to_string()) {
             tracing::error!("a change of the KV tables was refused: {error}");
         }
@@ -263,21 +278,23 @@ impl NamesrvState {
     /// UPDATE_NAMESRV_CONFIG (318). If the file cannot be written, the change is kept in memory,
     /// and the response says so.
     pub(crate) fn update_config(&self, properties: &Properties) -> RemotingCommand {
-        let (next, warnings) = match self.config.load().updated(properties) {
+        let (new_config, warnings) = match self.config.load().updated(properties) {
             Ok(updated) => updated,
             Err(e @ ConfigUpdateError::BlackListed) => {
                 return RemotingCommand::error(response::NO_PERMISSION, e.to_string());
             }
             Err(e) => return RemotingCommand::error(response::SYSTEM_ERROR, e.to_string()),
         };
-        let path = next.config_store_path.clone();
-        let stored = read_if_exists(&path).and_then(|old| {
-            let text = next.to_file(&old.unwrap_or_default());
+
+        let path = new_config.config_store_path.clone();
+        let write_result = read_if_exists(&path).and_then(|old| {
+            let text = new_config.to_file(&old.unwrap_or_default());
             write_atomically(&path, text.map_err(std::io::Error::other)?.as_bytes())
         });
-        self.config.store(Arc::new(next));
+        self.config.store(Arc::new(new_config));
+
         let mut remarks: Vec<String> = warnings.iter().map(ToString::to_string).collect();
-        if let Err(e) = stored {
+        if let Err(e) = write_result {
             remarks.push(format!(
                 "changed in memory only: cannot write {}: {e}",
                 path.display()
@@ -286,6 +303,7 @@ impl NamesrvState {
         for remark in &remarks {
             tracing::warn!("{remark}");
         }
+
         let mut reply = RemotingCommand::response(response::SUCCESS);
         reply.remark = (!remarks.is_empty()).then(|| remarks.join("; "));
         reply

@@ -16,11 +16,11 @@ use crate::runtime_info::BrokerRuntimeInfo;
 pub struct ReportedServerConfig {
     /// Values by key.
     pub values: BTreeMap<String, String>,
-    /// Hash of the file with which the broker started. Only our brokers report it.
+    /// The hash of the config file that the broker started with. Apache's brokers do not report it.
     pub config_hash: Option<String>,
     /// The DataVersion of the configuration, as JSON text.
     pub data_version: String,
-    /// A remark that comes with a success, such as "changed in memory only".
+    /// The remark of the successful response, such as "changed in memory only".
     pub remark: Option<String>,
 }
 
@@ -36,8 +36,8 @@ impl AdminClient {
         })
     }
 
-    /// The messages that wait for their delivery time, by topic. Brokers without timers refuse
-    /// this.
+    /// Counts the messages that are waiting for their delivery time, by topic. A broker whose
+    /// timers are disabled rejects the request.
     pub async fn timer_metrics(&self, broker: &str) -> Result<BTreeMap<String, TimerMetric>> {
         let request = RemotingCommand::request(request_code::GET_TIMER_METRICS);
         Ok(self
@@ -63,8 +63,8 @@ impl AdminClient {
         })
     }
 
-    /// Changes keys in the running broker. Returns the remark of the response, which says whether
-    /// the change survives a restart.
+    /// Changes config keys of a running broker. Returns the remark of the response, which says
+    /// whether the change survives a restart.
     pub async fn update_broker_config(
         &self,
         broker: &str,
@@ -111,9 +111,11 @@ impl AdminClient {
         .await
     }
 
-    /// Asks the leader to add a member as a learner. The learner becomes a voter when it has caught
-    /// up. Returns when the change is proposed. Only one change is possible at a time, so after an
-    /// error the caller may try again. It also succeeds if the member is already in the group.
+    /// Asks the leader to add a member as a learner, which becomes a voter once it has caught up.
+    ///
+    /// Returns as soon as the change has been proposed, and also succeeds if the member is already
+    /// in the group. Only one membership change can be in progress at a time, so the caller may
+    /// retry after an error.
     pub async fn dledger_add_member(&self, leader: &str, id: &str, address: &str) -> Result<()> {
         let header = DLedgerAddMemberRequestHeader {
             id: id.to_owned(),
@@ -134,11 +136,12 @@ impl AdminClient {
         .await
     }
 
-    /// One counter, such as `TOPIC_PUT_NUMS` of a topic, by minute, hour and day.
+    /// Returns the values of one counter, such as `TOPIC_PUT_NUMS` of a topic, per minute, hour and
+    /// day.
     ///
-    /// It is zero if the broker has counted nothing under this key, which Apache's
-    /// `AdminBrokerProcessor.ViewBrokerStatsData` reports as `SYSTEM_ERROR`. So are the refusals of
-    /// `plain_acl.yml`, which a second request tells apart.
+    /// The values are zero if the broker has counted nothing under this key. Apache's
+    /// `AdminBrokerProcessor.ViewBrokerStatsData` reports that case as `SYSTEM_ERROR`. A request
+    /// that `plain_acl.yml` denies gets the same code, so a second request tells the two apart.
     pub async fn broker_stats(
         &self,
         broker: &str,
@@ -150,14 +153,15 @@ impl AdminClient {
             stats_key: key.to_owned(),
         };
         let request = request(request_code::VIEW_BROKER_STATS_DATA, &header);
+
         match self.json(broker, request).await {
             Err(error) if error.code() == Some(response_code::SYSTEM_ERROR) => {
-                // This one needs the same permission, and fails for no other reason.
+                // The probe needs the same permission, and has no other reason to fail.
                 let probe = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
                 match self.call(broker, probe).await {
-                    Err(second) if second.code() == error.code() => Err(error),
-                    Err(second) if second.code().is_none() => Err(second),
-                    // Apache's 4.9 responds that it does not know the request.
+                    Err(probe_error) if probe_error.code() == error.code() => Err(error),
+                    Err(probe_error) if probe_error.code().is_none() => Err(probe_error),
+                    // The probe succeeded, or Apache's 4.9 responded that it does not know it.
                     _ => Ok(BrokerStatsData::default()),
                 }
             }

@@ -21,10 +21,10 @@ use tracing::Instrument as _;
 use crate::error::{AdminError, Result};
 use crate::paging::{MetadataPageAssembler, MetadataPagingStep, MetadataTablePage};
 
-/// Rows in one page of a table. This fits into a frame, however long the names are.
+/// The number of rows in one page of a table. A page fits into a frame, however long the names are.
 const PAGE_SIZE: usize = 2_000;
-/// A read also goes to the next name server after this time without a response. Brokers read on
-/// behalf of clients, which give up after 3 s.
+/// How long a read waits for one name server before it is also sent to the next. The delay is short
+/// because brokers read on behalf of clients, which time out after 3 s.
 const HEDGING_DELAY: Duration = Duration::from_millis(500);
 
 /// A table that brokers of 5.4 and later return in pages.
@@ -52,11 +52,11 @@ pub struct AdminClient {
 }
 
 impl AdminClient {
-    /// Limit of one call, the same as in mqadmin.
+    /// The default timeout of a request, the same as in mqadmin.
     pub const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// `name_servers` is a list such as `host:port;host2:port`. It may be empty if only brokers are
-    /// called.
+    /// Creates a client. `name_servers` is a list such as `host:port;host2:port`, and may be empty
+    /// if only brokers are called.
     pub fn new(client: RemotingClient, name_servers: impl Into<String>) -> Self {
         Self {
             client,
@@ -65,7 +65,7 @@ impl AdminClient {
         }
     }
 
-    /// The same client with another limit for each request.
+    /// Returns this client with a different timeout for each request.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -77,7 +77,7 @@ impl AdminClient {
         &self.client
     }
 
-    /// The same servers as another user sees them.
+    /// Returns a client for the same servers that signs its requests with other credentials.
     #[must_use]
     pub fn signed_as(&self, credentials: Option<Arc<Credentials>>) -> Self {
         Self {
@@ -116,13 +116,13 @@ impl AdminClient {
         Ok(response.instrument(span).await?)
     }
 
-    /// Sends a request to one address. A response with another code than success is an error.
+    /// Sends a request to one address. Any response code other than success is an error.
     pub async fn call(&self, address: &str, request: RemotingCommand) -> Result<RemotingCommand> {
         successful(address, self.invoke(address, request).await?)
     }
 
-    /// Returns the address and the response of the first name server that answers. The request must
-    /// be idempotent, because several may get it.
+    /// Returns the address and the response of the first name server that responds. The request
+    /// must be idempotent, because several name servers may receive it.
     pub async fn call_name_server(
         &self,
         request: RemotingCommand,
@@ -144,43 +144,48 @@ impl AdminClient {
     ) -> Result<T> {
         let mut addresses = self.name_server_addresses().await?.into_iter();
         let mut calls = FuturesUnordered::new();
-        let mut last = AdminError::NoNameServer;
+        let mut last_error = AdminError::NoNameServer;
+
         loop {
             calls.extend(addresses.next().map(|address| call(address.to_string())));
             let Ok(finished) = tokio::time::timeout(HEDGING_DELAY, calls.next()).await else {
                 continue;
             };
+
             let error = match finished {
                 Some(Err(error)) if error.code().is_none_or(|c| non_fatal_codes.contains(&c)) => {
                     error
                 }
                 Some(result) => return result,
-                None => return Err(last),
+                None => return Err(last_error),
             };
-            // "No leader" says more than the failure of a further name server.
-            if last.code() != Some(CONTROLLER_NOT_LEADER) {
-                last = error;
+
+            // "No leader" is more informative than the failure of another name server.
+            if last_error.code() != Some(CONTROLLER_NOT_LEADER) {
+                last_error = error;
             }
         }
     }
 
-    /// Sends a request to every name server, because they do not exchange data. All are tried; the
-    /// first error is returned.
+    /// Sends a request to every name server, because they do not share their data. A failure does
+    /// not stop the remaining requests, and the first error is returned at the end.
     pub(crate) async fn call_every_name_server(
         &self,
         request: RemotingCommand,
     ) -> Result<Vec<RemotingCommand>> {
         let mut responses = Vec::new();
-        let mut failure = None;
+        let mut first_error = None;
+
         for address in self.name_server_addresses().await? {
             match self.call(&address.to_string(), request.clone()).await {
                 Ok(response) => responses.push(response),
                 Err(error) => {
-                    failure.get_or_insert(error);
+                    first_error.get_or_insert(error);
                 }
             }
         }
-        match failure {
+
+        match first_error {
             Some(error) => Err(error),
             None => Ok(responses),
         }
@@ -203,7 +208,7 @@ impl AdminClient {
         body(address, &response)
     }
 
-    /// The body of a response that may have none.
+    /// Sends a request and parses the JSON body of the response. Returns `None` if it has no body.
     pub(crate) async fn optional_json<T: DeserializeOwned>(
         &self,
         address: &str,
@@ -226,42 +231,49 @@ impl AdminClient {
         header(address, &response)
     }
 
-    /// Reads a whole table page by page. Brokers without paging send it at once. Returns `None` if
-    /// the table still has the version `known`.
+    /// Reads a whole table page by page. A broker without paging sends it in one response. Returns
+    /// `None` if the table still has the version `known_version`.
     pub(crate) async fn fetch_paged_table<B: DeserializeOwned, T>(
         &self,
         broker: &str,
-        paged: &PagedMetadataTableSpec,
-        known: Option<DataVersion>,
-        mut rows: impl FnMut(B) -> (DataVersion, BTreeMap<String, T>),
+        spec: &PagedMetadataTableSpec,
+        known_version: Option<DataVersion>,
+        mut split_page: impl FnMut(B) -> (DataVersion, BTreeMap<String, T>),
     ) -> Result<Option<(DataVersion, BTreeMap<String, T>)>> {
         let mut pages = MetadataPageAssembler::default();
-        // To compare only the version, one row is enough.
-        let mut from = 0;
-        let mut most = if known.is_some() { 1 } else { PAGE_SIZE };
+        let mut start_index = 0;
+        // One row is enough to find out whether the version has changed.
+        let mut page_size = if known_version.is_some() {
+            1
+        } else {
+            PAGE_SIZE
+        };
+
         loop {
-            let version = pages
+            let version_json = pages
                 .version()
                 .and_then(|version| serde_json::to_string(version).ok());
-            let request = RemotingCommand::request(paged.request_code)
-                .with_ext(paged.start_index_header_key, from.to_string())
-                .with_ext("dataVersion", version.unwrap_or_default())
-                .with_ext(paged.page_size_header_key, most.to_string());
+            let request = RemotingCommand::request(spec.request_code)
+                .with_ext(spec.start_index_header_key, start_index.to_string())
+                .with_ext("dataVersion", version_json.unwrap_or_default())
+                .with_ext(spec.page_size_header_key, page_size.to_string());
             let response = self.call(broker, request).await?;
-            let (version, rows) = rows(body(broker, &response)?);
-            if Some(version) == known {
+
+            let (version, rows) = split_page(body(broker, &response)?);
+            if Some(version) == known_version {
                 return Ok(None);
             }
-            let next = pages.add(MetadataTablePage {
+
+            let step = pages.add(MetadataTablePage {
                 version,
                 rows,
-                total_row_count: total_rows(broker, &response, paged.total_rows_header_key)?,
+                total_row_count: total_rows(broker, &response, spec.total_rows_header_key)?,
             });
-            most = PAGE_SIZE;
-            match next {
-                MetadataPagingStep::From(next) => from = next,
+            page_size = PAGE_SIZE;
+            match step {
+                MetadataPagingStep::From(next_index) => start_index = next_index,
                 MetadataPagingStep::GiveUp => {
-                    return Err(AdminError::Unsettled(paged.description, broker.to_owned()));
+                    return Err(AdminError::Unsettled(spec.description, broker.to_owned()));
                 }
                 MetadataPagingStep::Done => return Ok(Some(pages.into_rows())),
             }
@@ -287,7 +299,7 @@ fn total_rows(address: &str, response: &RemotingCommand, field: &str) -> Result<
     response.ext(field).map(parse).transpose()
 }
 
-/// A response with another code than success is an error.
+/// Turns a response whose code is not success into [`AdminError::Refused`].
 pub(crate) fn successful(address: &str, response: RemotingCommand) -> Result<RemotingCommand> {
     if response.is_success() {
         return Ok(response);
@@ -310,8 +322,8 @@ pub(crate) fn header<T: DeserializeOwned>(address: &str, response: &RemotingComm
     })
 }
 
-/// Parses a body. A missing one counts as an empty object, because some of upstream's handlers
-/// answer without a body.
+/// Parses a JSON body. A missing body is treated as an empty object, because some of upstream's
+/// handlers respond without one.
 pub(crate) fn body<T: DeserializeOwned>(address: &str, response: &RemotingCommand) -> Result<T> {
     let text: &[u8] = if response.body.is_empty() {
         b"{}"

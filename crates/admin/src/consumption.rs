@@ -1,7 +1,7 @@
 //! What each consumer group has done with one message.
 //!
-//! A group commits its offset behind a message that has failed, too. So the offset means "consumed"
-//! only if the message has no copy among the group's retries and dead letters.
+//! A group also commits its offset past a message that has failed. The offset therefore means
+//! "consumed" only if the message has no copy among the group's retries and dead letters.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,37 +18,39 @@ use crate::error::{AdminError, Result};
 use crate::message::{MessageExt, MessageKeyKind, MessageKeyQuery};
 use crate::names::{SCHEDULE_TOPIC, route_brokers};
 
-/// Groups that are looked up for one message, and how many of them at the same time.
+/// The maximum number of groups that are looked up for one message.
 const MAX_GROUPS: usize = 50;
+/// The number of groups that are looked up concurrently.
 const CONCURRENT_GROUPS: usize = 8;
-/// Copies that one query returns: the default of `defaultQueryMaxNum`.
+/// The maximum number of copies that one query returns: the default of `defaultQueryMaxNum`.
 const MAX_COPIES: u8 = 32;
-/// Limit of a query for dead letters, which also goes to brokers that may be down.
+/// The timeout of a query for dead letters. It is short because some of the brokers may be down.
 const DEAD_LETTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a group has done with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MessageConsumptionState {
-    /// No consumer has fetched it.
+    /// No consumer has fetched the message.
     Waiting,
-    /// A consumer has fetched it, but the committed offset has not passed it.
+    /// A consumer has fetched the message, but the committed offset has not passed it.
     InFlight,
-    /// The committed offset has passed it, and it has not failed.
+    /// The committed offset has passed the message, and its consumption has not failed.
     Consumed,
-    /// It has failed, and a retry is still to be consumed.
+    /// Consumption has failed, and a retry is pending.
     Retrying,
-    /// It has failed, and a retry was consumed.
+    /// Consumption has failed, and a retry has been consumed.
     ConsumedAfterRetry,
-    /// The group has given up on it.
+    /// The group has given up on the message.
     DeadLetter,
-    /// The group does not subscribe to its tag.
+    /// The group does not subscribe to the tag of the message.
     Filtered,
-    /// The committed offset has passed it. Whether it has failed or was filtered is not known.
+    /// The committed offset has passed the message, but it is unknown whether the message failed or
+    /// was filtered out.
     Committed,
-    /// The members keep their offsets themselves.
+    /// The group is in broadcasting mode, so its members store their offsets themselves.
     Broadcasting,
-    /// The broker does not tell.
+    /// The broker does not report the group's offset for the message.
     Unknown,
 }
 
@@ -96,19 +98,19 @@ pub struct MessageCopyLocation {
     pub queue_id: i32,
     /// The position in the queue.
     pub queue_offset: i64,
-    /// How often the message had failed by then.
+    /// How many times the message had failed when this copy was stored.
     pub reconsume_times: i32,
 }
 
-/// One group and one message.
+/// The outcome of one message in one consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MessageConsumption {
     /// The name of the group.
     pub group: String,
-    /// What it has done with the message.
+    /// What the group has done with the message.
     pub state: MessageConsumptionState,
-    /// [`MessageConsumptionState::text`].
+    /// The state in English, from [`MessageConsumptionState::text`].
     pub text: &'static str,
     /// The newest retry or dead letter, if the message has failed.
     pub copy: Option<MessageCopyLocation>,
@@ -116,61 +118,82 @@ pub struct MessageConsumption {
 
 /// The retries and dead letters of one message and one group, with the names of their brokers.
 struct FailedCopies {
-    found: Vec<(String, MessageExt)>,
-    /// Whether there can be no others.
+    copies: Vec<(String, MessageExt)>,
+    /// Whether the search was exhaustive, so that no other copies exist.
     is_complete: bool,
 }
 
 /// Whether a copy with the same unique key stems from this message, and not from one that was
 /// forwarded to another topic. Clients may leave the namespace out of the original topic.
 fn has_same_origin(copy: &MessageExt, message: &MessageExt) -> bool {
-    let named = |m: &MessageExt| m.properties.get(property::RETRY_TOPIC).cloned();
-    named(copy).is_none_or(|origin| {
-        let topic = message.topic.rsplit('%').next();
-        message.topic == origin || topic == Some(&origin) || named(message) == Some(origin)
+    let original_topic = |m: &MessageExt| m.properties.get(property::RETRY_TOPIC).cloned();
+    original_topic(copy).is_none_or(|origin| {
+        let without_namespace = message.topic.rsplit('%').next();
+        message.topic == origin
+            || without_namespace == Some(&origin)
+            || original_topic(message) == Some(origin)
     })
 }
 
+/// Whether the group's subscription filters the message out. Returns `None` for an SQL92 filter,
+/// which is not evaluated here.
 fn is_filtered(message: &MessageExt, members: Option<&ConsumerConnection>) -> Option<bool> {
-    let Some(wanted) = members.and_then(|m| m.subscription_table.get(&message.topic)) else {
+    let Some(subscription) = members.and_then(|m| m.subscription_table.get(&message.topic)) else {
         return Some(false);
     };
-    if wanted.expression_type == "SQL92" {
+    if subscription.expression_type == "SQL92" {
         return None;
     }
-    let tags = &wanted.tags_set;
+
+    let tags = &subscription.tags_set;
     let tag = message.properties.get(property::TAGS);
     Some(!tags.is_empty() && !tags.contains("*") && !tag.is_some_and(|tag| tags.contains(tag)))
 }
 
-/// `stats` must be older than `copies`: a copy is stored before the offset passes its message.
-fn decide(
-    (broker, message): (&str, &MessageExt),
+/// Returns the newest retry or dead letter of a message that `broker` stores, with the name of the
+/// broker that stores the copy.
+fn newest_copy<'a>(
+    broker: &str,
+    message: &MessageExt,
+    failed: &'a FailedCopies,
+) -> Option<&'a (String, MessageExt)> {
+    let store_order = |m: &MessageExt| (m.store_timestamp, m.physical_offset);
+    failed
+        .copies
+        .iter()
+        .filter(|(_, copy)| has_same_origin(copy, message))
+        .filter(|(holder, copy)| holder != broker || store_order(copy) > store_order(message))
+        .max_by_key(|(_, copy)| store_order(copy))
+}
+
+/// Determines what a group has done with a message, and where its newest copy is if it has failed.
+///
+/// `stats` must have been read before `failed`, because a copy is stored before the committed
+/// offset passes its message.
+fn consumption_state(
+    broker: &str,
+    message: &MessageExt,
     members: Option<&ConsumerConnection>,
     stats: Option<&ConsumeStats>,
-    copies: &FailedCopies,
+    failed: &FailedCopies,
 ) -> (MessageConsumptionState, Option<MessageCopyLocation>) {
     use MessageConsumptionState as State;
 
-    let offsets = |m: &MessageExt| {
+    let queue_offsets = |m: &MessageExt| {
         let queue = MessageQueue::new(&m.topic, broker, m.queue_id);
         stats?.offset_table.get(&queue)
     };
-    let is_committed =
-        |m: &MessageExt| offsets(m).is_some_and(|at| at.consumer_offset > m.queue_offset);
-    let order = |m: &MessageExt| (m.store_timestamp, m.physical_offset);
-    let newest = copies
-        .found
-        .iter()
-        .filter(|(_, copy)| has_same_origin(copy, message))
-        .filter(|(holder, copy)| holder != broker || order(copy) > order(message))
-        .max_by_key(|(_, copy)| order(copy));
-    if let Some((holder, copy)) = newest {
+    let is_committed = |m: &MessageExt| {
+        queue_offsets(m).is_some_and(|offsets| offsets.consumer_offset > m.queue_offset)
+    };
+
+    // If the message has failed, its newest copy determines the state.
+    if let Some((holder, copy)) = newest_copy(broker, message, failed) {
         let state = if copy.topic.starts_with(DLQ_GROUP_TOPIC_PREFIX) {
             State::DeadLetter
         } else if !is_committed(copy) {
             State::Retrying
-        } else if copies.is_complete {
+        } else if failed.is_complete {
             State::ConsumedAfterRetry
         } else {
             State::Committed
@@ -184,7 +207,10 @@ fn decide(
         };
         return (state, Some(location));
     }
-    let is_fetched = |pulled: i64| pulled > message.queue_offset;
+
+    let is_fetched = queue_offsets(message)
+        .and_then(|offsets| offsets.pull_offset)
+        .is_some_and(|pull_offset| pull_offset > message.queue_offset);
     let state = if members.is_some_and(|m| m.message_model == MessageModel::Broadcasting) {
         State::Broadcasting
     } else if stats.is_none_or(|stats| stats.lite_lag.is_some()) {
@@ -192,14 +218,14 @@ fn decide(
     } else if is_filtered(message, members) == Some(true) {
         State::Filtered
     } else if is_committed(message) {
-        if copies.is_complete && is_filtered(message, members).is_some() {
+        if failed.is_complete && is_filtered(message, members).is_some() {
             State::Consumed
         } else {
             State::Committed
         }
     } else if message.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
         State::Retrying
-    } else if offsets(message).is_some_and(|at| at.pull_offset.is_some_and(is_fetched)) {
+    } else if is_fetched {
         State::InFlight
     } else {
         State::Waiting
@@ -208,23 +234,27 @@ fn decide(
 }
 
 impl AdminClient {
-    /// What the first 50 groups of its topic have done with a message. `broker` is the name of the
-    /// broker group that stores it, and `address` that of its master. It fails only if the groups
-    /// cannot be listed; what else is missing makes a state less definite.
+    /// Returns what the first 50 consumer groups of a message's topic have done with the message.
+    ///
+    /// `broker` is the name of the broker group that stores the message, and `address` is the
+    /// address of its master. The call fails only if the groups cannot be listed. Any other missing
+    /// information makes a state less definite.
     pub async fn message_consumption(
         &self,
         broker: &str,
         address: &str,
         message: &MessageExt,
     ) -> Result<Vec<MessageConsumption>> {
-        let (groups, itself) = join(
+        let (groups, index_matches) = join(
             self.topic_consume_by_who(address, &message.topic),
             self.copies_in(address, &message.topic, message),
         )
         .await;
-        // Without a unique key or an index, no query finds the copies either.
-        let is_indexed = itself.is_ok_and(|found| !found.is_empty());
-        let of_group = |group: String| async move {
+        // If a query cannot find the message itself, because it has no unique key or the broker has
+        // no index, then it cannot find the copies either.
+        let is_indexed = index_matches.is_ok_and(|messages| !messages.is_empty());
+
+        let describe_consumption = |group: String| async move {
             let (stats, members) = join(
                 self.consume_stats(address, &group, None),
                 self.consumer_connection(address, &group),
@@ -232,13 +262,14 @@ impl AdminClient {
             .await;
             let stats = stats.ok();
             let members = members.ok().flatten();
-            let place = (broker, address);
-            let mut copies = self
-                .failed_copies(place, &group, message, stats.as_ref())
+
+            let mut failed = self
+                .failed_copies(broker, address, &group, message, stats.as_ref())
                 .await;
-            copies.is_complete &= is_indexed;
+            failed.is_complete &= is_indexed;
+
             let (state, copy) =
-                decide((broker, message), members.as_ref(), stats.as_ref(), &copies);
+                consumption_state(broker, message, members.as_ref(), stats.as_ref(), &failed);
             MessageConsumption {
                 group,
                 state,
@@ -246,32 +277,35 @@ impl AdminClient {
                 copy,
             }
         };
+
         let groups: Vec<String> = groups?.group_list.into_iter().take(MAX_GROUPS).collect();
-        let rows = stream::iter(groups).map(of_group);
+        let rows = stream::iter(groups).map(describe_consumption);
         Ok(rows.buffered(CONCURRENT_GROUPS).collect().await)
     }
 
-    /// [`Self::message_consumption`] on the broker that has the message at its position.
+    /// Finds the broker that stores a message, and calls [`Self::message_consumption`] there.
     ///
     /// # Errors
     ///
-    /// [`AdminError::TopicNotFound`] if no broker of its topic has it.
+    /// [`AdminError::TopicNotFound`] if none of the topic's brokers has the message.
     pub async fn consumption_of(&self, message: &MessageExt) -> Result<Vec<MessageConsumption>> {
         let route = self.require_route(&message.topic).await?;
         let host = message.store_host.to_string();
         let mut brokers = Vec::from_iter(route_brokers(&route));
-        // The address in the message is out of date after a failover or a move.
+        // Try the store host first. The others are tried too, because that address is stale after a
+        // failover or a move.
         brokers.sort_by_key(|(_, address)| *address != host);
+
         for (broker, address) in &brokers {
-            let there = self.view_message(address, message.physical_offset).await;
-            if there.is_ok_and(|there| there.is_some_and(|there| there.msg_id == message.msg_id)) {
+            let lookup = self.view_message(address, message.physical_offset).await;
+            if matches!(lookup, Ok(Some(stored)) if stored.msg_id == message.msg_id) {
                 return self.message_consumption(broker, address, message).await;
             }
         }
         Err(AdminError::TopicNotFound(message.topic.clone()))
     }
 
-    /// The messages of a topic with the same unique key that are not older than `message`.
+    /// Returns the messages in `topic` that have the unique key of `message` and are not older.
     async fn copies_in(
         &self,
         address: &str,
@@ -281,64 +315,84 @@ impl AdminClient {
         let kind = MessageKeyKind::UniqueKey;
         let id = message.unique_id();
         let query = MessageKeyQuery::new(topic, kind, id, MAX_COPIES.into());
-        let mut found = self.query_message(address, &query).await?;
-        found.retain(|copy| copy.store_timestamp >= message.store_timestamp);
-        Ok(found)
+        let mut copies = self.query_message(address, &query).await?;
+        copies.retain(|copy| copy.store_timestamp >= message.store_timestamp);
+        Ok(copies)
     }
 
+    /// Searches for the retries and dead letters that `group` has made of `message`. `broker` and
+    /// `address` identify the broker that stores the message.
     async fn failed_copies(
         &self,
-        (broker, address): (&str, &str),
+        broker: &str,
+        address: &str,
         group: &str,
         message: &MessageExt,
         stats: Option<&ConsumeStats>,
     ) -> FailedCopies {
-        let for_pulls = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
-        let dead_letters = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
-        // Groups that pop have a retry topic for each of their topics.
-        let read = stats.into_iter().flat_map(|s| s.offset_table.keys());
-        let mut retry_topics: BTreeSet<String> = read.map(|queue| queue.topic.clone()).collect();
+        let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+        let dead_letter_topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
+
+        // A group that uses pop has a retry topic for each of its topics.
+        let mut retry_topics: BTreeSet<String> = stats
+            .into_iter()
+            .flat_map(|stats| stats.offset_table.keys())
+            .map(|queue| queue.topic.clone())
+            .collect();
         retry_topics.retain(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
-        retry_topics.insert(for_pulls.clone());
-        let mut retries = Vec::new();
+        retry_topics.insert(pull_retry_topic.clone());
+
+        let mut retry_queries = Vec::new();
         for topic in &retry_topics {
-            retries.push(self.copies_in(address, topic, message));
+            retry_queries.push(self.copies_in(address, topic, message));
         }
-        let (retries, scheduled, route) = join3(
-            join_all(retries),
+        let (retries, mut scheduled, route) = join3(
+            join_all(retry_queries),
             self.copies_in(address, SCHEDULE_TOPIC, message),
-            self.topic_route(&dead_letters),
+            self.topic_route(&dead_letter_topic),
         )
         .await;
 
         let mut is_complete = route.is_ok();
-        let scheduled = scheduled.map(|mut found| {
-            // The retries of all groups wait in this topic, so a full page may lack ours.
-            is_complete &= found.len() < MAX_COPIES.into();
-            found.retain(|copy| copy.properties.get(property::REAL_TOPIC) == Some(&for_pulls));
-            found
-        });
-        let local = retries.into_iter().chain([scheduled]);
-        let mut responses: Vec<_> = local.map(|found| (broker.to_owned(), found)).collect();
-        // Ordered consumers send a dead letter to any broker. A new topic may have no route yet.
-        let route = route.ok().flatten().unwrap_or_default();
-        let mut holders = route_brokers(&route);
-        holders.insert(broker.to_owned(), address.to_owned());
-        let impatient = self.clone().with_timeout(DEAD_LETTER_TIMEOUT);
-        let mut dead = Vec::new();
-        for address in holders.values() {
-            dead.push(impatient.copies_in(address, &dead_letters, message));
+        if let Ok(copies) = &mut scheduled {
+            // The retries of all groups wait in this topic, so a full page may omit this group's.
+            is_complete &= copies.len() < MAX_COPIES.into();
+            copies.retain(|copy| {
+                copy.properties.get(property::REAL_TOPIC) == Some(&pull_retry_topic)
+            });
         }
-        let dead = join_all(dead).await;
-        responses.extend(holders.into_keys().zip(dead));
+        let mut responses: Vec<_> = retries
+            .into_iter()
+            .chain([scheduled])
+            .map(|response| (broker.to_owned(), response))
+            .collect();
 
-        let mut found = Vec::new();
+        // Ordered consumers may send a dead letter to any broker. The message's own broker is always
+        // queried, because a new dead-letter topic may have no route yet.
+        let mut holders = route_brokers(&route.ok().flatten().unwrap_or_default());
+        holders.insert(broker.to_owned(), address.to_owned());
+        let short_timeout_client = self.clone().with_timeout(DEAD_LETTER_TIMEOUT);
+        let mut dead_letter_queries = Vec::new();
+        for holder_address in holders.values() {
+            dead_letter_queries.push(short_timeout_client.copies_in(
+                holder_address,
+                &dead_letter_topic,
+                message,
+            ));
+        }
+        let dead_letters = join_all(dead_letter_queries).await;
+        responses.extend(holders.into_keys().zip(dead_letters));
+
+        let mut copies = Vec::new();
         for (holder, response) in responses {
             is_complete &= response.is_ok();
-            let copies = response.unwrap_or_default().into_iter();
-            found.extend(copies.map(|copy| (holder.clone(), copy)));
+            let messages = response.unwrap_or_default().into_iter();
+            copies.extend(messages.map(|copy| (holder.clone(), copy)));
         }
-        FailedCopies { found, is_complete }
+        FailedCopies {
+            copies,
+            is_complete,
+        }
     }
 }
 
@@ -378,7 +432,8 @@ mod tests {
         }
     }
 
-    /// `offsets`: topic, committed and fetched offset. `copies`: their topics, the oldest first.
+    /// `offsets` lists a topic with its committed and fetched offset. `copies` lists the topics of
+    /// the copies, oldest first.
     fn state_of(
         topic: &str,
         members: Option<&ConsumerConnection>,
@@ -398,13 +453,15 @@ mod tests {
             offset_table: rows.collect(),
             ..ConsumeStats::default()
         };
-        let found = copies.iter().zip(1..);
-        let found = found.map(|(topic, time)| ("a".to_owned(), stored(topic, time)));
-        let copies = FailedCopies {
-            found: found.collect(),
+        let failed = FailedCopies {
+            copies: copies
+                .iter()
+                .zip(1..)
+                .map(|(topic, time)| ("a".to_owned(), stored(topic, time)))
+                .collect(),
             is_complete,
         };
-        decide(("a", &stored(topic, 0)), members, Some(&stats), &copies).0
+        consumption_state("a", &stored(topic, 0), members, Some(&stats), &failed).0
     }
 
     #[test]
@@ -421,9 +478,9 @@ mod tests {
         assert_eq!(state(&done, &[RETRIES, SCHEDULE_TOPIC]), Retrying);
         assert_eq!(state(&done, &[RETRIES, "%DLQ%g"]), DeadLetter);
 
-        // An earlier message that is not acknowledged holds the offset of a group that pops.
+        // An earlier unacknowledged message holds back the offset of a group that uses pop.
         assert_eq!(state(&[("T", 0, 9)], &["%DLQ%g"]), DeadLetter);
-        // The page of a retry itself.
+        // The message in question is itself a retry.
         assert_eq!(state_of(RETRIES, None, &pending, &[], true), Retrying);
         assert_eq!(
             state_of(RETRIES, None, &done, &["%DLQ%g"], true),

@@ -1,8 +1,8 @@
 //! Controller mode: requests to the controller in the name servers, and to the members of a group.
 //!
-//! The list of name servers may have their main ports, which forward to the controller's leader, or
-//! the ports of `controllerDLegerPeers`. If no name server has a controller, the error has the code
-//! REQUEST_CODE_NOT_SUPPORTED; if the controller has no leader, CONTROLLER_NOT_LEADER.
+//! The name server list may contain the main ports, which forward to the controller's leader, or
+//! the ports of `controllerDLegerPeers`. The error code is `REQUEST_CODE_NOT_SUPPORTED` if no name
+//! server runs a controller, and `CONTROLLER_NOT_LEADER` if the controller has no leader.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use remoting::InvokeError;
 use crate::client::{AdminClient, body, header, request, successful};
 use crate::error::{AdminError, Result};
 
-/// Limit of a promotion. The controller waits 10 s for it.
+/// The timeout of a promotion request. The controller itself waits 10 s for the promotion.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl AdminClient {
@@ -35,17 +35,18 @@ impl AdminClient {
         body(&address, &response)
     }
 
-    /// Master and in-sync set of these groups, in upstream's form. Unknown groups are left out.
+    /// Returns the master and the in-sync set of each group, in upstream's format. Unknown groups
+    /// are omitted.
     pub async fn sync_state(&self, groups: &[String]) -> Result<BrokerReplicasInfo> {
         let (address, response) = self.read_controller(sync_state_request(groups)).await?;
         body(&address, &response)
     }
 
-    /// Makes a member the master of its group, and waits until it leads. Without `member`, the
-    /// controller takes the best one that is not master now. With `accept_loss`, a group without a
-    /// master may get one that lacks acknowledged messages.
+    /// Makes a member the master of its group, and waits until it has taken over. Without `member`,
+    /// the controller chooses the best member other than the current master. With `accept_loss`, a
+    /// group without a master may elect a member that lacks acknowledged messages.
     ///
-    /// If the controller has an account, this client must sign with it.
+    /// If the controller has an account, this client must sign its requests with that account.
     pub async fn promote(
         &self,
         group: &str,
@@ -61,15 +62,18 @@ impl AdminClient {
         .await
     }
 
-    /// As [`AdminClient::promote`], with all fields of the request.
+    /// Like [`AdminClient::promote`], but the caller sets every field of the request.
     pub async fn elect_master(
         &self,
         fields: &ElectMasterRequestHeader,
     ) -> Result<ElectMasterResponseHeader> {
         let request = request(request_code::CONTROLLER_ELECT_MASTER, fields);
         let address = self.find_controller(&fields.broker_name).await?;
-        let patient = self.clone().with_timeout(PROMOTE_TIMEOUT);
-        header(&address, &patient.call_leader(&address, &request).await?)
+        let long_timeout_client = self.clone().with_timeout(PROMOTE_TIMEOUT);
+        header(
+            &address,
+            &long_timeout_client.call_leader(&address, &request).await?,
+        )
     }
 
     /// Makes the controller forget stopped members of a group, or a whole stopped group.
@@ -88,12 +92,13 @@ impl AdminClient {
         self.json(broker, request).await
     }
 
-    /// A name server that has just reached the controller's leader. A change is sent only there,
-    /// because one that hangs would pass it on when it resumes.
+    /// Returns a name server that has just reached the controller's leader. A change is sent to
+    /// that server only, and not hedged, because a stalled server would forward it when it resumes.
     async fn find_controller(&self, group: &str) -> Result<String> {
         let request = sync_state_request(&[group.to_owned()]);
         match self.read_controller(request).await {
-            // Changes have a limit of their own, so that reads cannot keep them out.
+            // A server that is too busy for reads may still accept a change, because changes have a
+            // separate limit.
             Ok((address, _))
             | Err(AdminError::Refused {
                 address,

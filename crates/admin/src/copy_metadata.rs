@@ -12,18 +12,18 @@ use super::{AdminClient, Result, attribute_patch};
 /// Prefixes of topics that brokers create themselves when they need them.
 const AUTO_CREATED_PREFIXES: [&str; 4] =
     ["%RETRY%", "%DLQ%", "rmq_sys_", "TRANS_CHECK_MAX_TIME_TOPIC"];
-/// Topics or groups in one request. A broker creates so many well within the time limit.
+/// The number of topics or groups per request. A broker creates this many well within the timeout.
 const BATCH_SIZE: usize = 1_000;
 
 impl AdminClient {
-    /// All topics of a broker but those that it made itself; `None` if its table still has this
-    /// version.
+    /// Returns the topics of a broker, except those that the broker created itself. Returns `None`
+    /// if its topic table still has the version `known_version`.
     pub async fn user_topics(
         &self,
         broker: &str,
-        known: Option<DataVersion>,
+        known_version: Option<DataVersion>,
     ) -> Result<Option<TopicConfigSerializeWrapper>> {
-        let Some(mut table) = self.changed_topic_configs(broker, known).await? else {
+        let Some(mut table) = self.changed_topic_configs(broker, known_version).await? else {
             return Ok(None);
         };
         let system = self.system_topics(broker).await?.topic_list;
@@ -33,18 +33,20 @@ impl AdminClient {
         Ok(Some(table))
     }
 
-    /// Creates topics with the settings that another broker has. Those that exist get at least as
-    /// many queues.
+    /// Copies topics with their settings from one broker to another. A topic that already exists on
+    /// the target ends up with at least as many queues as on the source.
     pub async fn copy_topics(&self, from: &str, to: &str, topics: &BTreeSet<String>) -> Result<()> {
         if topics.is_empty() {
             return Ok(());
         }
+
         let source = self.topic_configs(from).await?.topic_config_table;
-        let there = self.topic_configs(to).await?.topic_config_table;
-        let wanted = topics
+        let existing = self.topic_configs(to).await?.topic_config_table;
+        let configs = topics
             .iter()
-            .filter_map(|name| Some(merged(source.get(name)?, there.get(name))));
-        for rows in wanted.collect::<Vec<_>>().chunks(BATCH_SIZE) {
+            .filter_map(|name| Some(merge_topic_config(source.get(name)?, existing.get(name))));
+
+        for rows in configs.collect::<Vec<_>>().chunks(BATCH_SIZE) {
             let list = CreateTopicListRequestBody {
                 topic_config_list: rows.to_vec(),
             };
@@ -53,7 +55,7 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Creates consumer groups with the settings that another broker has.
+    /// Copies consumer groups with their settings from one broker to another.
     pub async fn copy_subscription_groups(
         &self,
         from: &str,
@@ -63,14 +65,18 @@ impl AdminClient {
         if groups.is_empty() {
             return Ok(());
         }
-        let source = self.subscription_groups(from).await?;
-        let mut source = source.subscription_group_table;
-        let wanted = groups.iter().filter_map(|name| {
+
+        let mut source = self
+            .subscription_groups(from)
+            .await?
+            .subscription_group_table;
+        let configs = groups.iter().filter_map(|name| {
             let mut group = source.remove(name)?;
             group.attributes = attribute_patch(&BTreeMap::new(), &group.attributes);
             Some(group)
         });
-        for rows in wanted.collect::<Vec<_>>().chunks(BATCH_SIZE) {
+
+        for rows in configs.collect::<Vec<_>>().chunks(BATCH_SIZE) {
             let list = SubscriptionGroupList {
                 group_config_list: rows.to_vec(),
             };
@@ -81,28 +87,29 @@ impl AdminClient {
 }
 
 fn is_user_topic(topic: &str, system: &BTreeSet<String>) -> bool {
-    let starts = |prefix: &&str| {
+    let has_prefix = |prefix: &&str| {
         let start = topic.get(..prefix.len());
         start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     };
-    !system.contains(topic) && !AUTO_CREATED_PREFIXES.iter().any(starts)
+    !system.contains(topic) && !AUTO_CREATED_PREFIXES.iter().any(has_prefix)
 }
 
-/// The settings of a topic on its new broker. A topic that is there already keeps its settings and
-/// gets more queues. The attributes are changes, as the request has them.
-fn merged(source: &TopicConfig, there: Option<&TopicConfig>) -> TopicConfig {
-    let Some(there) = there else {
+/// Returns the config of a topic for its new broker. A topic that already exists there keeps its
+/// settings, but gains any queues and permissions that it lacks. The attributes are expressed as
+/// changes, which is what the request expects.
+fn merge_topic_config(source: &TopicConfig, existing: Option<&TopicConfig>) -> TopicConfig {
+    let Some(existing) = existing else {
         return TopicConfig {
             attributes: attribute_patch(&BTreeMap::new(), &source.attributes),
             ..source.clone()
         };
     };
     TopicConfig {
-        perm: there.perm | source.perm,
-        read_queue_nums: there.read_queue_nums.max(source.read_queue_nums),
-        write_queue_nums: there.write_queue_nums.max(source.write_queue_nums),
+        perm: existing.perm | source.perm,
+        read_queue_nums: existing.read_queue_nums.max(source.read_queue_nums),
+        write_queue_nums: existing.write_queue_nums.max(source.write_queue_nums),
         attributes: BTreeMap::new(),
-        ..there.clone()
+        ..existing.clone()
     }
 }
 
@@ -113,15 +120,18 @@ mod tests {
     #[test]
     fn a_topic_gets_the_larger_number_of_queues_and_keeps_its_other_settings() {
         let eight = TopicConfig::new("t", 8, 6);
-        assert_eq!(merged(&eight, None), eight);
+        assert_eq!(merge_topic_config(&eight, None), eight);
         let mut there = TopicConfig::new("t", 4, 4);
         there.topic_sys_flag = 1;
-        let now = merged(&eight, Some(&there));
+        let now = merge_topic_config(&eight, Some(&there));
         assert_eq!(
             (now.write_queue_nums, now.perm, now.topic_sys_flag),
             (8, 6, 1)
         );
-        assert_eq!(merged(&TopicConfig::new("t", 2, 6), Some(&eight)), eight);
+        assert_eq!(
+            merge_topic_config(&TopicConfig::new("t", 2, 6), Some(&eight)),
+            eight
+        );
     }
 
     #[test]

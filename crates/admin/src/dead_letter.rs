@@ -17,17 +17,22 @@ impl AdminClient {
     pub(crate) async fn dead_letter_summary(&self, group: &str) -> Result<DeadLetterSummary> {
         let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
         let brokers = route_brokers(&self.topic_route(&topic).await?.unwrap_or_default());
-        let stats = brokers.values().map(|at| self.topic_stats(at, &topic));
+        let stats = brokers
+            .values()
+            .map(|address| self.topic_stats(address, &topic));
         Ok(DeadLetterSummary::of(&try_join_all(stats).await?))
     }
 
-    /// Sends a copy of a dead letter or a retry as `producer`: to the retry topic of `only_group`,
-    /// or without one to its original topic, where all groups get it. The dead letter stays.
+    /// Resends a copy of a dead letter or a retry, as the producer group `producer`.
+    ///
+    /// The copy goes to the retry topic of `only_group`. If that is `None`, it goes to the original
+    /// topic, where every group receives it. The dead letter itself is not deleted.
     ///
     /// # Errors
     ///
-    /// [`AdminError::NotResendable`] if the message has no original topic or a damaged body;
-    /// [`AdminError::TopicNotFound`] or [`AdminError::NoWritableQueue`] for the target.
+    /// [`AdminError::NotResendable`] if the message has no original topic or a corrupted body, and
+    /// [`AdminError::TopicNotFound`] or [`AdminError::NoWritableQueue`] if the target topic cannot
+    /// be written to.
     pub async fn resend(
         &self,
         producer: &str,
@@ -42,25 +47,29 @@ impl AdminClient {
             Some(group) => format!("{RETRY_GROUP_TOPIC_PREFIX}{group}"),
             None => origin.clone(),
         };
+
         let queues = publish_queues(&self.require_route(&target).await?, &target);
-        let turn = usize::try_from(message.queue_offset).unwrap_or(0) % queues.len().max(1);
+        let queue_index = usize::try_from(message.queue_offset).unwrap_or(0) % queues.len().max(1);
         let (queue, address) = queues
-            .get(turn)
+            .get(queue_index)
             .ok_or(AdminError::NoWritableQueue(target))?;
-        // The new message is not marked as compressed.
+
+        // The new message is not flagged as compressed, so it needs the decompressed body.
         let body = message
             .content(MAX_CONTENT)
             .map_err(|_| AdminError::NotResendable("its body cannot be decompressed"))?;
-        let properties = properties(message, only_group.and(Some(origin)));
-        let sent = send_to(self, producer, queue, address, &properties, &body).await?;
-        Ok((queue.clone(), sent))
+        let properties = resend_properties(message, only_group.and(Some(origin)));
+        let send_result = send_to(self, producer, queue, address, &properties, &body).await?;
+        Ok((queue.clone(), send_result))
     }
 }
 
-/// The properties that a producer or a consumer has set. Those that the broker had added for the
-/// failed message would delay the new one or count its failures. `origin`: consumers take the topic
-/// from there if the message comes from a retry topic.
-fn properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
+/// Encodes the properties for a resent copy of `message`.
+///
+/// Properties that a producer or consumer set are kept. Those that the broker added to the failed
+/// message are dropped, because they would delay the copy or carry over its failure count. `origin`
+/// is the original topic, which consumers need if the copy is delivered from a retry topic.
+fn resend_properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
     const RETRY_PROPERTIES: [&str; 9] = [
         property::RETRY_TOPIC,
         property::RECONSUME_TIME,
@@ -72,14 +81,16 @@ fn properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
         property::DLQ_ORIGIN_TOPIC,
         property::DLQ_ORIGIN_MESSAGE_ID,
     ];
+
     let mut properties = Vec::new();
-    let kept = message
+    let kept_properties = message
         .properties
         .iter()
         .filter(|(name, _)| !RETRY_PROPERTIES.contains(&name.as_str()) && *name != property::WAIT);
-    for (name, value) in kept {
+    for (name, value) in kept_properties {
         push_property(&mut properties, name, value.as_bytes());
     }
+
     if let Some(origin) = origin {
         push_property(&mut properties, property::RETRY_TOPIC, origin.as_bytes());
     }

@@ -22,16 +22,16 @@ use crate::produce::now_ms;
 use crate::progress::QueueProgressRow;
 use crate::trend::{ConsumerGroupHistory, ConsumerGroupTrend, ConsumerPace, DeadLetterSummary};
 
-/// Members that are asked about themselves.
+/// The maximum number of members that are asked for their running info.
 const MAX_QUERIED_CONSUMERS: usize = 32;
 
-/// Topics whose newest messages are compared with what the group wants.
-const MAX_COMPARED: usize = 4;
+/// The maximum number of topics whose newest messages are compared with the subscribed tags.
+const MAX_SAMPLED_TOPICS: usize = 4;
 
-/// Messages of a queue whose tags are compared.
+/// The number of messages in a queue whose tags are sampled.
 const SAMPLED_MESSAGES: i32 = 32;
 
-/// What the masters report about a group. Maps are by broker name.
+/// What the masters report about a consumer group. The maps are keyed by broker name.
 #[derive(Debug, Default)]
 pub struct ConsumerGroupBrokerReports {
     /// The addresses of all masters.
@@ -40,13 +40,13 @@ pub struct ConsumerGroupBrokerReports {
     pub queue_progress: Vec<QueueProgressRow>,
     /// The statistics of each broker that has responded, for the lag in lite topics.
     pub stats: Vec<ConsumeStats>,
-    /// The group's settings, where it exists.
+    /// The group's settings on each broker that has the group.
     pub config_by_broker: BTreeMap<String, SubscriptionGroupConfig>,
     /// The members on each broker that has responded.
     pub connections_by_broker: BTreeMap<String, Option<ConsumerConnection>>,
-    /// The samples of the offsets so far, with the current one. Empty if a broker is missing.
+    /// The offset samples so far, including the current one. Empty if a broker has not responded.
     pub history: ConsumerGroupHistory,
-    /// `None` if a broker has not told.
+    /// The group's dead letters, or `None` if a broker has not reported them.
     pub dead_letters: Option<DeadLetterSummary>,
     /// Brokers that have not reported the progress or the settings.
     pub unresponsive_brokers: UnresponsiveBrokers,
@@ -56,29 +56,29 @@ pub struct ConsumerGroupBrokerReports {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConsumerGroupDescription {
-    /// Why the group does not consume, or not everything.
+    /// The reasons why the group consumes nothing, or only some of its messages.
     pub findings: Vec<ConsumerDiagnosisFinding>,
-    /// `None` if no broker has responded.
+    /// The connected members, or `None` if no broker has responded.
     pub members: Option<Vec<ConnectedConsumerRow>>,
-    /// Some members do not report which queues they read.
+    /// Whether some members did not report which queues they read.
     pub reports_missing: bool,
-    /// Messages wait or fail, and only further samples can tell why.
+    /// Whether messages are waiting or failing for a reason that only further samples can reveal.
     #[serde(skip)]
     pub needs_more_samples: bool,
-    /// Its rates, and whether it keeps up.
+    /// The group's rates, and whether it keeps up with its producers.
     #[serde(flatten)]
     pub rates: ConsumerGroupTrend,
-    /// `None` if a broker has not told.
+    /// The group's dead letters, or `None` if a broker has not reported them.
     pub dead_letters: Option<DeadLetterSummary>,
     /// `CLUSTERING` or `BROADCASTING`.
     pub model: Option<String>,
     /// Whether the members push, pull or pop.
     pub consume_type: Option<String>,
-    /// One for each topic.
+    /// The subscriptions, one for each topic.
     pub subscriptions: Vec<SubscriptionData>,
     /// The progress in all queues.
     pub queues: Vec<QueueProgressRow>,
-    /// `None` unless it is a group of lite consumers.
+    /// The lag in lite topics, or `None` if this is not a group of lite consumers.
     pub lite: Option<LiteTopicLagSummary>,
     /// The settings on the first broker.
     pub settings: Option<SubscriptionGroupConfig>,
@@ -93,19 +93,34 @@ pub struct ConsumerGroupDescription {
 pub struct ConnectedConsumerRow {
     /// The id that the client has chosen.
     pub client_id: String,
-    /// The address from which it is connected.
+    /// The address that the client connects from.
     pub address: String,
-    /// The language of its client library.
+    /// The language of the client library.
     pub language: String,
-    /// The version of its client library.
+    /// The version of the client library.
     pub version: String,
-    /// `None` if it does not say.
+    /// The number of queues that the client reads, or `None` if it does not report them.
     pub queues: Option<usize>,
 }
 
+impl ConnectedConsumerRow {
+    fn new(client: &Connection, report: Option<&ConsumerRunningInfo>) -> Self {
+        Self {
+            client_id: client.client_id.clone(),
+            address: client_address(&client.client_addr).to_owned(),
+            language: client.language.name().to_owned(),
+            version: version_name(client.version),
+            queues: report.map(|info| info.mq_table.len()),
+        }
+    }
+}
+
 impl ConsumerGroupBrokerReports {
-    /// Completes the snapshot and diagnoses the group; `None` if no broker has it. Both functions
-    /// get the address of a broker, and the first one a client id. They may use a cache.
+    /// Queries the members, samples the tags of the newest messages, and diagnoses the group.
+    /// Returns `None` if no broker has the group.
+    ///
+    /// `running_info` is called with a broker address and a client id, and `newest_tags` with a
+    /// broker address and a queue. Both may answer from a cache.
     pub async fn describe<R, T>(
         mut self,
         running_info: impl Fn(String, String) -> R,
@@ -115,18 +130,55 @@ impl ConsumerGroupBrokerReports {
         R: Future<Output = Option<ConsumerRunningInfo>>,
         T: Future<Output = Option<Vec<String>>>,
     {
-        if self.config_by_broker.is_empty()
+        let is_unknown_group = self.config_by_broker.is_empty()
             && self.queue_progress.is_empty()
-            && self.unresponsive_brokers.silent.is_empty()
-        {
+            && self.unresponsive_brokers.silent.is_empty();
+        if is_unknown_group {
             return None;
         }
+
         self.queue_progress.sort_by(|a, b| a.queue.cmp(&b.queue));
+        let clients = self.connected_clients();
+        let subscriptions = self.subscriptions();
+
+        // Query the members and sample the tags concurrently.
+        let report_requests = join_all(
+            clients
+                .values()
+                .take(MAX_QUERIED_CONSUMERS)
+                .map(|&(address, client)| running_info(address.clone(), client.client_id.clone())),
+        );
+        let (topics, tag_requests): (Vec<_>, Vec<_>) = subscriptions
+            .iter()
+            .filter_map(|subscription| self.queue_to_sample(subscription))
+            .take(MAX_SAMPLED_TOPICS)
+            .map(|(address, queue)| (queue.topic.clone(), newest_tags(address, queue)))
+            .unzip();
+        let (mut reports, tags) = join(report_requests, join_all(tag_requests)).await;
+
+        // The members that were not queried have no report.
+        reports.resize(clients.len(), None);
+        let members = clients
+            .values()
+            .zip(&reports)
+            .map(|((_, client), report)| ConnectedConsumerRow::new(client, report.as_ref()))
+            .collect();
+        let report_by_client: BTreeMap<_, _> = clients.into_keys().cloned().zip(reports).collect();
+        let tags_by_topic: BTreeMap<_, _> = topics
+            .into_iter()
+            .zip(tags.into_iter().map(Option::unwrap_or_default))
+            .collect();
+
+        self.annotate_queues(&report_by_client);
+        Some(self.into_description(members, &report_by_client, subscriptions, &tags_by_topic))
+    }
+
+    /// Returns the connected members by client id, each with the address of the first broker that
+    /// lists it.
+    fn connected_clients(&self) -> BTreeMap<&String, (&String, &Connection)> {
         let mut clients = BTreeMap::new();
-        let mut subscriptions = BTreeMap::new();
         for (broker, address) in &self.master_address_by_broker {
             if let Some(Some(connection)) = self.connections_by_broker.get(broker) {
-                subscriptions.extend(connection.subscription_table.clone());
                 for client in &connection.connection_set {
                     clients
                         .entry(&client.client_id)
@@ -134,100 +186,129 @@ impl ConsumerGroupBrokerReports {
                 }
             }
         }
-        let subscriptions: Vec<_> = subscriptions.into_values().collect();
-        let reports = join_all(
-            clients
-                .values()
-                .take(MAX_QUERIED_CONSUMERS)
-                .map(|&(address, client)| running_info(address.clone(), client.client_id.clone())),
-        );
-        let (topics, tags): (Vec<_>, Vec<_>) = subscriptions
-            .iter()
-            .filter_map(|subscription| self.queue_to_sample(subscription))
-            .take(MAX_COMPARED)
-            .map(|(address, queue)| (queue.topic.clone(), newest_tags(address, queue)))
-            .unzip();
-        let (mut reports, tags) = join(reports, join_all(tags)).await;
-        reports.resize(clients.len(), None);
-        let members = clients
-            .values()
-            .zip(&reports)
-            .map(|((_, client), report)| ConnectedConsumerRow {
-                client_id: client.client_id.clone(),
-                address: client_address(&client.client_addr).to_owned(),
-                language: client.language.name().to_owned(),
-                version: version_name(client.version),
-                queues: report.as_ref().map(|info| info.mq_table.len()),
-            })
-            .collect();
-        let reports: BTreeMap<_, _> = clients.into_keys().cloned().zip(reports).collect();
+        clients
+    }
+
+    /// Returns the group's subscriptions on all brokers, one for each topic.
+    fn subscriptions(&self) -> Vec<SubscriptionData> {
+        let mut subscription_by_topic = BTreeMap::new();
+        for broker in self.master_address_by_broker.keys() {
+            if let Some(Some(connection)) = self.connections_by_broker.get(broker) {
+                subscription_by_topic.extend(connection.subscription_table.clone());
+            }
+        }
+        subscription_by_topic.into_values().collect()
+    }
+
+    /// Records for each queue whether its offset has moved, and which member reads it.
+    fn annotate_queues(
+        &mut self,
+        report_by_client: &BTreeMap<String, Option<ConsumerRunningInfo>>,
+    ) {
         for row in &mut self.queue_progress {
             row.moved = self.history.has_moved(&row.queue);
-            row.member = reports.iter().find_map(|(client, report)| {
-                let reads = report.as_ref()?.mq_table.contains_key(&row.queue);
-                reads.then(|| client.clone())
+            row.member = report_by_client.iter().find_map(|(client, report)| {
+                let reads_queue = report.as_ref()?.mq_table.contains_key(&row.queue);
+                reads_queue.then(|| client.clone())
             });
         }
-        let settings = self.config_by_broker.values().next().cloned();
-        let mut configs = self.config_by_broker.values();
-        let bound = configs.find_map(|config| LiteConsumerGroupAttributes::of(&config.attributes));
-        let lite = bound.and_then(|bound| LiteTopicLagSummary::of(bound.parent_topic, &self.stats));
-        self.config_by_broker
-            .retain(|_, config| !config.consume_enable);
-        let first = self.connections_by_broker.values().flatten().next();
-        let responded = !self.connections_by_broker.is_empty();
-        let tags = tags.into_iter().map(Option::unwrap_or_default);
-        let now_ms = now_ms();
-        let rates = self.history.trend();
-        let reports_failures = reports
+    }
+
+    /// Returns the lag in lite topics, or `None` if this is not a group of lite consumers.
+    fn lite_lag(&self) -> Option<LiteTopicLagSummary> {
+        let attributes = self
+            .config_by_broker
+            .values()
+            .find_map(|config| LiteConsumerGroupAttributes::of(&config.attributes))?;
+        LiteTopicLagSummary::of(attributes.parent_topic, &self.stats)
+    }
+
+    /// Whether members report failures, messages have waited for long, or retries are recent.
+    fn has_symptoms(
+        &self,
+        report_by_client: &BTreeMap<String, Option<ConsumerRunningInfo>>,
+        now_ms: i64,
+    ) -> bool {
+        let reports_failures = report_by_client
             .values()
             .flatten()
             .flat_map(|info| info.status_table.values())
             .any(|status| status.consume_failed_tps > 0.0);
-        let is_suspect = reports_failures
+        reports_failures
             || longest_wait_ms(&self.queue_progress).is_some()
-            || has_recent_retries(&self.queue_progress, now_ms);
-        Some(ConsumerGroupDescription {
-            needs_more_samples: is_suspect
-                && rates.pace == ConsumerPace::Unknown
-                && !reports.is_empty()
-                && lite.is_none()
-                && self.unresponsive_brokers.silent.is_empty(),
+            || has_recent_retries(&self.queue_progress, now_ms)
+    }
+
+    /// Diagnoses the group from the reports of its brokers and members, and builds its description.
+    fn into_description(
+        self,
+        members: Vec<ConnectedConsumerRow>,
+        report_by_client: &BTreeMap<String, Option<ConsumerRunningInfo>>,
+        subscriptions: Vec<SubscriptionData>,
+        tags_by_topic: &BTreeMap<String, Vec<String>>,
+    ) -> ConsumerGroupDescription {
+        let now_ms = now_ms();
+        let rates = self.history.trend();
+        let lite = self.lite_lag();
+        let first_connection = self.connections_by_broker.values().flatten().next();
+        let has_response = !self.connections_by_broker.is_empty();
+
+        let consume_disabled_brokers: Vec<String> = self
+            .config_by_broker
+            .iter()
+            .filter(|(_, config)| !config.consume_enable)
+            .map(|(broker, _)| broker.clone())
+            .collect();
+        let findings = findings(&ConsumerDiagnosisInput {
+            now_ms,
+            trend: rates,
+            dead_letters: self.dead_letters.unwrap_or_default(),
+            model: first_connection.map(|connection| connection.message_model),
+            running_info_by_client: has_response.then_some(report_by_client),
+            consume_disabled_brokers: &consume_disabled_brokers,
+            unresponsive_brokers: &self.unresponsive_brokers.unreachable(),
+            queues: &self.queue_progress,
+            subscriptions: &subscriptions,
+            newest_tags_by_topic: tags_by_topic,
+        });
+
+        let can_measure_pace = !report_by_client.is_empty()
+            && lite.is_none()
+            && self.unresponsive_brokers.silent.is_empty();
+        let needs_more_samples = self.has_symptoms(report_by_client, now_ms)
+            && rates.pace == ConsumerPace::Unknown
+            && can_measure_pace;
+
+        ConsumerGroupDescription {
+            findings,
+            members: has_response.then_some(members),
+            reports_missing: report_by_client.values().any(Option::is_none),
+            needs_more_samples,
             rates,
             dead_letters: self.dead_letters,
-            findings: findings(&ConsumerDiagnosisInput {
-                now_ms,
-                trend: rates,
-                dead_letters: self.dead_letters.unwrap_or_default(),
-                model: first.map(|connection| connection.message_model),
-                running_info_by_client: responded.then_some(&reports),
-                consume_disabled_brokers: &Vec::from_iter(self.config_by_broker.into_keys()),
-                unresponsive_brokers: &self.unresponsive_brokers.unreachable(),
-                queues: &self.queue_progress,
-                subscriptions: &subscriptions,
-                newest_tags_by_topic: &topics.into_iter().zip(tags).collect(),
-            }),
-            members: responded.then_some(members),
-            reports_missing: reports.values().any(Option::is_none),
-            model: first.map(|connection| connection.message_model.to_string()),
-            consume_type: first.map(|connection| connection.consume_type.to_string()),
+            model: first_connection.map(|connection| connection.message_model.to_string()),
+            consume_type: first_connection.map(|connection| connection.consume_type.to_string()),
             subscriptions,
             queues: self.queue_progress,
             lite,
-            settings,
+            settings: self.config_by_broker.into_values().next(),
             missing: self.unresponsive_brokers,
-        })
+        }
     }
 
-    /// The longest queue of a subscription that filters by tag, with its broker's address.
-    fn queue_to_sample(&self, wanted: &SubscriptionData) -> Option<(String, MessageQueue)> {
-        if wanted.tags_set.is_empty() || wanted.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
+    /// Chooses the queue whose tags are sampled for a subscription: the longest one of its topic.
+    /// Returns the broker's address and the queue, or `None` if the subscription does not filter by
+    /// tag.
+    fn queue_to_sample(&self, subscription: &SubscriptionData) -> Option<(String, MessageQueue)> {
+        if subscription.tags_set.is_empty()
+            || subscription.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+        {
             return None;
         }
         let row = self
             .queue_progress
             .iter()
-            .filter(|row| row.queue.topic == wanted.topic)
+            .filter(|row| row.queue.topic == subscription.topic)
             .max_by_key(|row| row.broker_offset)?;
         let address = self.master_address_by_broker.get(&row.queue.broker_name)?;
         Some((address.clone(), row.queue.clone()))
@@ -235,8 +316,8 @@ impl ConsumerGroupBrokerReports {
 }
 
 impl AdminClient {
-    /// Describes a group; `None` if no broker has it. Each call adds a sample to `history`,
-    /// which must be that of this group. A broker that fails is reported in the result.
+    /// Describes a consumer group, or returns `None` if no broker has it. Each call adds a sample
+    /// to `history`, which must belong to this group. A broker that fails is listed in the result.
     pub async fn describe_group(
         &self,
         group: &str,
@@ -246,6 +327,7 @@ impl AdminClient {
             master_address_by_broker: self.masters(None).await?,
             ..ConsumerGroupBrokerReports::default()
         };
+
         let requests = snapshot.master_address_by_broker.values().map(|address| {
             join3(
                 self.consume_progress(address, group),
@@ -253,17 +335,20 @@ impl AdminClient {
                 self.subscription_group(address, group),
             )
         });
-        let asked_at_ms = now_ms();
+        let requested_at_ms = now_ms();
         let (responses, dead_letters) =
             join(join_all(requests), self.dead_letter_summary(group)).await;
         snapshot.dead_letters = dead_letters.ok();
+
         for (broker, (progress, members, config)) in
             snapshot.master_address_by_broker.keys().zip(responses)
         {
-            // A refusal is no failure: an ACL may grant the progress, but not the settings.
+            // A rejected request for the settings is not a failure, because an ACL may allow
+            // reading the progress but not the settings.
             if progress.is_ok() && config.as_ref().is_err_and(|error| error.code().is_none()) {
                 snapshot.unresponsive_brokers.add(broker, false);
             }
+
             match progress {
                 Ok(progress) => {
                     snapshot.queue_progress.extend(progress.rows());
@@ -273,6 +358,7 @@ impl AdminClient {
                     .unresponsive_brokers
                     .add(broker, error.code().is_some()),
             }
+
             if let Ok(members) = members {
                 snapshot
                     .connections_by_broker
@@ -282,10 +368,13 @@ impl AdminClient {
                 snapshot.config_by_broker.insert(broker.clone(), config);
             }
         }
+
+        // A sample is usable only if it covers every broker.
         if snapshot.stats.len() == snapshot.master_address_by_broker.len() {
-            history.record(snapshot.stats.iter().map(|stats| (asked_at_ms, stats)));
+            history.record(snapshot.stats.iter().map(|stats| (requested_at_ms, stats)));
             snapshot.history = history.clone();
         }
+
         let description = snapshot.describe(
             |broker, client| async move {
                 self.consumer_running_info(&broker, group, &client, false)
@@ -297,13 +386,17 @@ impl AdminClient {
         Ok(description.await)
     }
 
-    /// The tags of the newest messages of a queue; empty for a message without one.
+    /// Returns the tags of the newest messages in a queue. A message without a tag yields an empty
+    /// string.
     pub async fn newest_tags(&self, broker: &str, queue: &MessageQueue) -> Result<Vec<String>> {
         let topic = &queue.topic;
-        let id = queue.queue_id;
-        let from = (self.max_offset(broker, topic, id).await? - i64::from(SAMPLED_MESSAGES)).max(0);
-        let (found, _) = self.pull(broker, topic, id, from, SAMPLED_MESSAGES).await?;
-        let tag = |mut m: MessageExt| m.properties.remove(property::TAGS).unwrap_or_default();
-        Ok(found.into_iter().map(tag).collect())
+        let queue_id = queue.queue_id;
+        let start_offset =
+            (self.max_offset(broker, topic, queue_id).await? - i64::from(SAMPLED_MESSAGES)).max(0);
+        let (messages, _) = self
+            .pull(broker, topic, queue_id, start_offset, SAMPLED_MESSAGES)
+            .await?;
+        let take_tag = |mut m: MessageExt| m.properties.remove(property::TAGS).unwrap_or_default();
+        Ok(messages.into_iter().map(take_tag).collect())
     }
 }

@@ -1,4 +1,4 @@
-//! Why a consumer group does not consume, or not everything.
+//! Diagnoses why a consumer group consumes nothing, or only some of its messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,33 +10,33 @@ use serde::Serialize;
 use crate::progress::QueueProgressRow;
 use crate::trend::{ConsumerGroupTrend, ConsumerPace, DeadLetterSummary, MIN_PACE_WINDOW};
 
-/// A consumer that has done nothing for this time although it could is reported (upstream:
+/// A consumer is reported if it has had work to do, but has been idle for this long (upstream:
 /// `ConsumerRunningInfo.analyzeProcessQueue`).
 const IDLE_MS: i64 = 60_000;
-/// Names that a finding lists.
+/// The maximum number of names that a finding lists.
 const MAX_NAMED: usize = 6;
 
 /// How much a finding matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ConsumerDiagnosisSeverity {
-    /// Messages are not consumed because of this.
+    /// The finding prevents messages from being consumed.
     Problem,
-    /// This can be intended.
+    /// The finding may be intentional.
     Note,
 }
 
-/// One reason. `{}` in `text` stands for the next of `values`.
+/// One result of the diagnosis. Each `{}` in `text` is a placeholder for the next of `values`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConsumerDiagnosisFinding {
     /// A stable name for scripts, such as `noMember`.
     pub reason: &'static str,
-    /// How much it matters.
+    /// The severity of the finding.
     pub level: ConsumerDiagnosisSeverity,
     /// The English sentence, which is also the key of its translations.
     pub text: &'static str,
-    /// What the sentence names.
+    /// The values for the placeholders in `text`.
     pub values: Vec<String>,
 }
 
@@ -101,15 +101,16 @@ const RETRIES_OFTEN: &str = "Consumers fail with many messages: {} a second are 
 const NEW_DEAD_LETTERS: &str = "The group has given up on a message in the last ten minutes. Dead letters: {}. Fix the consumer, then resend them.";
 const OLD_DEAD_LETTERS: &str = "Dead letters from earlier failures: {}.";
 
+/// The facts about a consumer group that the diagnosis is based on.
 pub(crate) struct ConsumerDiagnosisInput<'a> {
     pub(crate) now_ms: i64,
     pub(crate) trend: ConsumerGroupTrend,
     pub(crate) dead_letters: DeadLetterSummary,
     pub(crate) model: Option<MessageModel>,
-    /// Connected clients, with their own reports; `None` if a client gives none, as those that
-    /// speak gRPC. `None` as a whole if no broker has answered.
+    /// The connected clients with their reports. A report is `None` if the client gives none, as is
+    /// the case for gRPC clients. The whole map is `None` if no broker has responded.
     pub(crate) running_info_by_client: Option<&'a BTreeMap<String, Option<ConsumerRunningInfo>>>,
-    /// Brokers on which the group must not consume.
+    /// The brokers on which consumption is disabled for the group.
     pub(crate) consume_disabled_brokers: &'a [String],
     /// Brokers that have not answered.
     pub(crate) unresponsive_brokers: &'a [String],
@@ -133,8 +134,8 @@ fn finding<const N: usize>(
     }
 }
 
-/// Some names, and how many more there are.
-fn list(names: impl IntoIterator<Item = String>) -> String {
+/// Joins the first few names, followed by the number of those that are omitted.
+fn abbreviated_list(names: impl IntoIterator<Item = String>) -> String {
     let names: Vec<String> = names.into_iter().collect();
     let mut text = names[..names.len().min(MAX_NAMED)].join(", ");
     if names.len() > MAX_NAMED {
@@ -143,77 +144,97 @@ fn list(names: impl IntoIterator<Item = String>) -> String {
     text
 }
 
-fn name(queue: &MessageQueue) -> String {
+fn queue_label(queue: &MessageQueue) -> String {
     format!("{} {}:{}", queue.topic, queue.broker_name, queue.queue_id)
 }
 
+/// Diagnoses a consumer group. Problems come before notes in the result.
 pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDiagnosisFinding> {
-    use ConsumerDiagnosisSeverity::{Note, Problem};
+    use ConsumerDiagnosisSeverity::Problem;
 
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if !evidence.consume_disabled_brokers.is_empty() {
-        let brokers = list(evidence.consume_disabled_brokers.iter().cloned());
-        found.push(finding("disabled", Problem, DISABLED, [brokers]));
+        let brokers = abbreviated_list(evidence.consume_disabled_brokers.iter().cloned());
+        findings.push(finding("disabled", Problem, DISABLED, [brokers]));
     }
     if !evidence.unresponsive_brokers.is_empty() {
-        let brokers = list(evidence.unresponsive_brokers.iter().cloned());
-        found.push(finding("brokerSilent", Problem, SILENT, [brokers]));
+        let brokers = abbreviated_list(evidence.unresponsive_brokers.iter().cloned());
+        findings.push(finding("brokerSilent", Problem, SILENT, [brokers]));
     }
+
     let Some(members) = evidence.running_info_by_client else {
-        return found;
+        return findings;
     };
     if members.is_empty() {
-        found.push(finding("noMember", Problem, OFFLINE, []));
+        findings.push(finding("noMember", Problem, OFFLINE, []));
     }
-    found.extend(different_subscriptions(members));
-    found.extend(unread(evidence, members));
+    findings.extend(different_subscriptions(members));
+    findings.extend(check_queue_assignment(evidence, members));
     for (client, info) in members {
         if let Some(info) = info {
-            stuck(evidence, client, info, &mut found);
+            check_member(evidence, client, info, &mut findings);
         }
     }
     for subscription in evidence.subscriptions {
-        let wanted = &subscription.tags_set;
-        let newest = evidence.newest_tags_by_topic.get(&subscription.topic);
-        if let Some(newest) = newest.filter(|newest| !newest.is_empty())
-            && subscription.expression_type == "TAG"
-            && !wanted.is_empty()
-            && !wanted.contains("*")
-            && !newest.iter().any(|tag| wanted.contains(tag))
-        {
-            let have: BTreeSet<String> = newest
-                .iter()
-                .map(|tag| if tag.is_empty() { "–" } else { tag }.to_owned())
-                .collect();
-            let values = [
-                subscription.topic.clone(),
-                list(wanted.iter().cloned()),
-                list(have),
-            ];
-            found.push(finding("filtered", Note, FILTERED, values));
-        }
+        findings.extend(check_tags(evidence, subscription));
     }
+
+    // These checks come last, because they omit what an earlier finding already explains.
     if !members.is_empty() && evidence.model != Some(MessageModel::Broadcasting) {
-        pace(evidence, &mut found);
+        check_pace(evidence, &mut findings);
     }
-    failures(evidence, &mut found);
-    found.sort_by_key(|finding| finding.level != Problem);
-    found
+    check_failures(evidence, &mut findings);
+
+    findings.sort_by_key(|finding| finding.level != Problem);
+    findings
+}
+
+/// Reports a subscription whose tags match none of the newest messages of its topic.
+fn check_tags(
+    evidence: &ConsumerDiagnosisInput<'_>,
+    subscription: &SubscriptionData,
+) -> Option<ConsumerDiagnosisFinding> {
+    let newest_tags = evidence.newest_tags_by_topic.get(&subscription.topic)?;
+    let subscribed_tags = &subscription.tags_set;
+    let filters_by_tag = subscription.expression_type == "TAG"
+        && !subscribed_tags.is_empty()
+        && !subscribed_tags.contains("*");
+    let has_match = newest_tags.iter().any(|tag| subscribed_tags.contains(tag));
+    if !filters_by_tag || newest_tags.is_empty() || has_match {
+        return None;
+    }
+
+    let distinct_tags: BTreeSet<String> = newest_tags
+        .iter()
+        .map(|tag| if tag.is_empty() { "–" } else { tag }.to_owned())
+        .collect();
+    let values = [
+        subscription.topic.clone(),
+        abbreviated_list(subscribed_tags.iter().cloned()),
+        abbreviated_list(distinct_tags),
+    ];
+    Some(finding(
+        "filtered",
+        ConsumerDiagnosisSeverity::Note,
+        FILTERED,
+        values,
+    ))
 }
 
 fn is_retry(row: &QueueProgressRow) -> bool {
     row.queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
 }
 
-/// The age of the oldest message that waits, if that is more than the delay of a commit explains.
+/// Returns the age of the oldest waiting message, if it is too old to be explained by the delay
+/// between commits.
 pub(crate) fn longest_wait_ms(queues: &[QueueProgressRow]) -> Option<i64> {
-    let behind = queues.iter().filter(|row| row.lag > 0 && !is_retry(row));
-    let longest = behind.filter_map(|row| row.lag_ms).max()?;
+    let lagging_queues = queues.iter().filter(|row| row.lag > 0 && !is_retry(row));
+    let longest = lagging_queues.filter_map(|row| row.lag_ms).max()?;
     (Duration::from_millis(longest.unsigned_abs()) > MIN_PACE_WINDOW).then_some(longest)
 }
 
 pub(crate) fn has_recent_retries(queues: &[QueueProgressRow], now_ms: i64) -> bool {
-    let is_recent = |at: i64| now_ms - at < IDLE_MS;
+    let is_recent = |time_ms: i64| now_ms - time_ms < IDLE_MS;
     let mut retries = queues.iter().filter(|row| is_retry(row));
     retries.any(|row| row.lag > 0 || row.last_consumed_ms.is_some_and(is_recent))
 }
@@ -223,61 +244,78 @@ fn rate_text(per_second: Option<f64>) -> String {
     format!("{rate:.*}", usize::from(rate < 100.0))
 }
 
-/// What the offsets say about connected members. This needs no report of theirs.
-fn pace(evidence: &ConsumerDiagnosisInput<'_>, found: &mut Vec<ConsumerDiagnosisFinding>) {
+/// Reports whether the connected members keep up. This check uses only the offsets, so it also
+/// works for members that give no report.
+fn check_pace(evidence: &ConsumerDiagnosisInput<'_>, findings: &mut Vec<ConsumerDiagnosisFinding>) {
     use ConsumerDiagnosisSeverity::{Note, Problem};
 
     let trend = evidence.trend;
     let rates = [trend.consumed_per_second, trend.produced_per_second].map(rate_text);
-    let is_explained = found.iter().any(|finding| finding.level == Problem);
-    let waited = longest_wait_ms(evidence.queues).map(|ms| (ms / 1000).to_string());
-    match (trend.pace, waited) {
-        (ConsumerPace::Slow, _) => found.push(finding("slow", Problem, SLOW, rates)),
+    let is_explained = findings.iter().any(|finding| finding.level == Problem);
+    let wait_seconds = longest_wait_ms(evidence.queues).map(|ms| (ms / 1000).to_string());
+
+    match (trend.pace, wait_seconds) {
+        (ConsumerPace::Slow, _) => findings.push(finding("slow", Problem, SLOW, rates)),
         (ConsumerPace::CatchingUp, _) => {
-            found.push(finding("catchingUp", Note, CATCHING_UP, rates));
+            findings.push(finding("catchingUp", Note, CATCHING_UP, rates));
         }
         _ if is_explained => {}
-        (ConsumerPace::Stalled, _) => found.push(finding("stalled", Problem, STALLED, [])),
-        (ConsumerPace::Unknown, Some(waited)) => {
-            found.push(finding("behind", Note, BEHIND, [waited]));
+        (ConsumerPace::Stalled, _) => findings.push(finding("stalled", Problem, STALLED, [])),
+        (ConsumerPace::Unknown, Some(wait_seconds)) => {
+            findings.push(finding("behind", Note, BEHIND, [wait_seconds]));
         }
         (ConsumerPace::Unknown | ConsumerPace::KeepingUp, _) => {
             let is_held = |row: &&QueueProgressRow| {
                 row.moved == Some(false) && row.lag_ms.is_some_and(|ms| ms > IDLE_MS)
             };
-            let held = evidence.queues.iter().filter(is_held);
-            let held: Vec<String> = held.map(|row| name(&row.queue)).collect();
+            let held: Vec<String> = evidence
+                .queues
+                .iter()
+                .filter(is_held)
+                .map(|row| queue_label(&row.queue))
+                .collect();
             if !held.is_empty() {
-                found.push(finding("offsetHeld", Note, HELD, [list(held)]));
+                findings.push(finding("offsetHeld", Note, HELD, [abbreviated_list(held)]));
             }
         }
     }
 }
 
-/// Retries and dead letters.
-fn failures(evidence: &ConsumerDiagnosisInput<'_>, found: &mut Vec<ConsumerDiagnosisFinding>) {
+/// Reports retries and dead letters.
+fn check_failures(
+    evidence: &ConsumerDiagnosisInput<'_>,
+    findings: &mut Vec<ConsumerDiagnosisFinding>,
+) {
     use ConsumerDiagnosisSeverity::{Note, Problem};
 
-    if evidence.trend.retries_often && found.iter().all(|known| known.reason != "failing") {
+    if evidence.trend.retries_often && findings.iter().all(|earlier| earlier.reason != "failing") {
         let rate = rate_text(evidence.trend.retried_per_second);
-        found.push(finding("failing", Problem, RETRIES_OFTEN, [rate]));
+        findings.push(finding("failing", Problem, RETRIES_OFTEN, [rate]));
     }
-    let retries = evidence.queues.iter().filter(|row| is_retry(row));
-    let retries: i64 = retries.map(|row| row.lag).sum();
+
+    let retries: i64 = evidence
+        .queues
+        .iter()
+        .filter(|row| is_retry(row))
+        .map(|row| row.lag)
+        .sum();
     if retries > 0 {
-        found.push(finding("retrying", Note, RETRYING, [retries.to_string()]));
+        findings.push(finding("retrying", Note, RETRYING, [retries.to_string()]));
     }
+
     let count = [evidence.dead_letters.count.to_string()];
     if evidence.dead_letters.is_recent(evidence.now_ms) {
-        found.push(finding("deadLetters", Problem, NEW_DEAD_LETTERS, count));
+        findings.push(finding("deadLetters", Problem, NEW_DEAD_LETTERS, count));
     } else if evidence.dead_letters.count > 0 {
-        found.push(finding("deadLetters", Note, OLD_DEAD_LETTERS, count));
+        findings.push(finding("deadLetters", Note, OLD_DEAD_LETTERS, count));
     }
 }
 
+/// Reports the first topic to which the members do not all subscribe with the same expression.
 fn different_subscriptions(
     members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
 ) -> Option<ConsumerDiagnosisFinding> {
+    // For each topic, count the members that use each expression.
     let mut topics: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
     let reports: Vec<&ConsumerRunningInfo> = members.values().flatten().collect();
     for subscription in reports.iter().flat_map(|info| &info.subscription_set) {
@@ -287,17 +325,22 @@ fn different_subscriptions(
             .entry(&subscription.sub_string)
             .or_default() += 1;
     }
+
     let (topic, expressions) = topics.into_iter().find(|(topic, expressions)| {
-        // Members that do not subscribe to the topic at all count, too.
+        // A member that does not subscribe to the topic at all is a difference, too.
         !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
             && expressions.values().max() != Some(&reports.len())
     })?;
-    let missing = reports.len() - expressions.values().sum::<usize>();
-    let nothing = (missing > 0).then(|| format!("– ({missing})"));
+
+    let unsubscribed_count = reports.len() - expressions.values().sum::<usize>();
+    let unsubscribed_text = (unsubscribed_count > 0).then(|| format!("– ({unsubscribed_count})"));
     let texts = expressions
         .iter()
         .map(|(expression, count)| format!("{expression} ({count})"));
-    let values = [topic.to_owned(), list(texts.chain(nothing))];
+    let values = [
+        topic.to_owned(),
+        abbreviated_list(texts.chain(unsubscribed_text)),
+    ];
     Some(finding(
         "differentSubscriptions",
         ConsumerDiagnosisSeverity::Problem,
@@ -306,8 +349,9 @@ fn different_subscriptions(
     ))
 }
 
-/// Queues without a member, and members without a queue. Only complete reports can tell.
-fn unread(
+/// Reports queues without a member, and members without a queue. This is possible only if every
+/// member has given a report.
+fn check_queue_assignment(
     evidence: &ConsumerDiagnosisInput<'_>,
     members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
 ) -> Vec<ConsumerDiagnosisFinding> {
@@ -315,11 +359,13 @@ fn unread(
     let Some(reports) = reports.filter(|reports| !reports.is_empty()) else {
         return Vec::new();
     };
+
     // A member that is given its queues with `assign()` reports neither them nor a subscription.
-    let assigns = |info: &&ConsumerRunningInfo| info.subscription_set.is_empty();
-    if evidence.model == Some(MessageModel::Broadcasting) || reports.iter().any(assigns) {
+    let uses_assign = |info: &&ConsumerRunningInfo| info.subscription_set.is_empty();
+    if evidence.model == Some(MessageModel::Broadcasting) || reports.iter().any(uses_assign) {
         return Vec::new();
     }
+
     let queues_of = |info: &ConsumerRunningInfo| {
         let popped = info.mq_pop_table.iter().flat_map(|table| table.keys());
         info.mq_table
@@ -328,115 +374,149 @@ fn unread(
             .cloned()
             .collect::<BTreeSet<_>>()
     };
-    let read: BTreeSet<MessageQueue> = reports.iter().flat_map(|info| queues_of(info)).collect();
-    let mut found = Vec::new();
-    let alone: Vec<String> = evidence
+    let assigned_queues: BTreeSet<MessageQueue> =
+        reports.iter().flat_map(|info| queues_of(info)).collect();
+
+    let mut findings = Vec::new();
+    let unread_queues: Vec<String> = evidence
         .queues
         .iter()
-        .filter(|queue| !read.contains(&queue.queue))
-        .map(|queue| name(&queue.queue))
+        .filter(|row| !assigned_queues.contains(&row.queue))
+        .map(|row| queue_label(&row.queue))
         .collect();
-    if !alone.is_empty() {
-        found.push(finding(
+    if !unread_queues.is_empty() {
+        findings.push(finding(
             "queueWithoutMember",
             ConsumerDiagnosisSeverity::Problem,
             UNREAD,
-            [list(alone)],
+            [abbreviated_list(unread_queues)],
         ));
     }
-    let idle: Vec<String> = members
+
+    let reads_only_retries = |info: &ConsumerRunningInfo| {
+        queues_of(info)
+            .iter()
+            .all(|queue| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
+    };
+
+    let idle_members: Vec<String> = members
         .iter()
-        .filter(|(_, info)| {
-            let info = info.as_ref();
-            info.is_some_and(|info| {
-                queues_of(info)
-                    .iter()
-                    .all(|q| q.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
-            })
-        })
+        .filter(|(_, info)| info.as_ref().is_some_and(reads_only_retries))
         .map(|(client, _)| client.clone())
         .collect();
-    if !idle.is_empty() && idle.len() < members.len() {
-        found.push(finding(
+    if !idle_members.is_empty() && idle_members.len() < members.len() {
+        findings.push(finding(
             "memberWithoutQueue",
             ConsumerDiagnosisSeverity::Note,
             IDLE,
-            [list(idle)],
+            [abbreviated_list(idle_members)],
         ));
     }
-    found
+    findings
 }
 
-/// What one member cannot continue with.
-fn stuck(
+/// The queues in which one member makes no progress, by cause. Each queue is listed with the
+/// duration of the condition in milliseconds, or with 0 if that is unknown.
+#[derive(Default)]
+struct StuckQueues<'a> {
+    /// The member consumes in order, but does not hold the queue's lock.
+    unlocked: Vec<(&'a MessageQueue, i64)>,
+    /// The member consumes in order, and keeps failing on the same message.
+    failing: Vec<(&'a MessageQueue, i64)>,
+    /// The member consumes concurrently, and fails on messages of the queue's topic.
+    failed: Vec<(&'a MessageQueue, i64)>,
+    /// The member has fetched messages, but finishes none of them.
+    blocked: Vec<(&'a MessageQueue, i64)>,
+    /// Messages are waiting, but the member does not pull them.
+    paused: Vec<(&'a MessageQueue, i64)>,
+}
+
+/// Finds the queues in which a push consumer makes no progress.
+fn stuck_queues<'a>(
+    evidence: &ConsumerDiagnosisInput<'_>,
+    info: &'a ConsumerRunningInfo,
+    is_orderly: bool,
+) -> StuckQueues<'a> {
+    let since = |time_ms: i64| evidence.now_ms - time_ms;
+    let mut stuck = StuckQueues::default();
+    for (queue, state) in info.mq_table.iter() {
+        let progress = evidence.queues.iter().find(|row| row.queue == *queue);
+        let (lag, moved) = progress.map_or((0, None), |row| (row.lag, row.moved));
+        let has_failures = info
+            .status_table
+            .get(&queue.topic)
+            .is_some_and(|status| status.consume_failed_tps > 0.0);
+
+        if is_orderly && !state.locked {
+            stuck
+                .unlocked
+                .push((queue, since(state.last_lock_timestamp)));
+        } else if is_orderly && has_failures && lag > 0 && moved == Some(false) {
+            stuck.failing.push((queue, 0));
+        } else if state.cached_msg_count > 0 && since(state.last_consume_timestamp) > IDLE_MS {
+            stuck
+                .blocked
+                .push((queue, since(state.last_consume_timestamp)));
+        } else if lag > 0
+            && state.cached_msg_count == 0
+            && since(state.last_pull_timestamp) > IDLE_MS
+        {
+            stuck.paused.push((queue, since(state.last_pull_timestamp)));
+        } else if !is_orderly && has_failures {
+            stuck.failed.push((queue, 0));
+        }
+    }
+    stuck
+}
+
+/// Reports the queues in which one member makes no progress. Only push consumers are checked.
+fn check_member(
     evidence: &ConsumerDiagnosisInput<'_>,
     client: &str,
     info: &ConsumerRunningInfo,
-    found: &mut Vec<ConsumerDiagnosisFinding>,
+    findings: &mut Vec<ConsumerDiagnosisFinding>,
 ) {
     let property = |name: &str| info.properties.get(name).map(String::as_str);
     if property("PROP_CONSUME_TYPE") != Some("CONSUME_PASSIVELY") {
         return;
     }
-    let in_order = property("PROP_CONSUMEORDERLY") == Some("true");
-    let since = |at: i64| evidence.now_ms - at;
-    let mut unlocked = Vec::new();
-    let mut failing = Vec::new();
-    let mut failed = Vec::new();
-    let mut blocked = Vec::new();
-    let mut paused = Vec::new();
-    for (queue, state) in info.mq_table.iter() {
-        let known = evidence.queues.iter().find(|known| known.queue == *queue);
-        let (lag, moved) = known.map_or((0, None), |known| (known.lag, known.moved));
-        let fails = info
-            .status_table
-            .get(&queue.topic)
-            .is_some_and(|status| status.consume_failed_tps > 0.0);
-        if in_order && !state.locked {
-            unlocked.push((queue, since(state.last_lock_timestamp)));
-        } else if in_order && fails && lag > 0 && moved == Some(false) {
-            failing.push((queue, 0));
-        } else if state.cached_msg_count > 0 && since(state.last_consume_timestamp) > IDLE_MS {
-            blocked.push((queue, since(state.last_consume_timestamp)));
-        } else if lag > 0
-            && state.cached_msg_count == 0
-            && since(state.last_pull_timestamp) > IDLE_MS
-        {
-            paused.push((queue, since(state.last_pull_timestamp)));
-        } else if !in_order && fails {
-            failed.push((queue, 0));
-        }
-    }
+
+    let is_orderly = property("PROP_CONSUMEORDERLY") == Some("true");
+    let stuck = stuck_queues(evidence, info, is_orderly);
     let cases = [
-        ("locked", UNLOCKED, unlocked),
-        ("retryingTheSame", FAILING, failing),
-        ("failing", FAILED, failed),
-        ("blocked", BLOCKED, blocked),
-        ("paused", PAUSED, paused),
+        ("locked", UNLOCKED, stuck.unlocked),
+        ("retryingTheSame", FAILING, stuck.failing),
+        ("failing", FAILED, stuck.failed),
+        ("blocked", BLOCKED, stuck.blocked),
+        ("paused", PAUSED, stuck.paused),
     ];
     for (reason, text, queues) in cases {
-        let Some(longest) = queues.iter().map(|(_, ms)| *ms).max() else {
+        let Some(longest_ms) = queues.iter().map(|(_, ms)| *ms).max() else {
             continue;
         };
+
+        // Only some of the texts have a third placeholder, for the duration.
         let mut values = vec![
             client.to_owned(),
-            list(queues.iter().map(|(queue, _)| name(queue))),
+            abbreviated_list(queues.iter().map(|(queue, _)| queue_label(queue))),
         ];
         if text.matches("{}").count() > values.len() {
-            values.push((longest / 1000).to_string());
+            values.push((longest_ms / 1000).to_string());
         }
+
         // A member with a backlog may leave a queue alone while it works on the others.
         let is_busy = matches!(
             evidence.trend.pace,
             ConsumerPace::Slow | ConsumerPace::CatchingUp
         );
-        found.push(ConsumerDiagnosisFinding {
+        let level = if text == BLOCKED && is_busy {
+            ConsumerDiagnosisSeverity::Note
+        } else {
+            ConsumerDiagnosisSeverity::Problem
+        };
+        findings.push(ConsumerDiagnosisFinding {
             reason,
-            level: if text == BLOCKED && is_busy {
-                ConsumerDiagnosisSeverity::Note
-            } else {
-                ConsumerDiagnosisSeverity::Problem
-            },
+            level,
             text,
             values,
         });
@@ -679,8 +759,8 @@ mod tests {
 
         let asleep = |q: &mut ProcessQueueInfo| q.last_pull_timestamp = NOW - 90_000;
         assert_eq!(reasons(&with(false, &asleep), &still), ["paused"]);
-        // Nothing to read: a queue that is not asked for is no problem. Failed messages wait in
-        // another topic.
+        // A queue that is not pulled is no problem if it has nothing to read. Failed messages wait
+        // in another topic.
         assert_eq!(
             reasons(&with(false, &asleep), &[queue(0, 0, Some(false))]),
             ["failing"]

@@ -5,7 +5,7 @@ use protocol::{CustomHeaderError, DecodeError, json, response_code};
 use remoting::connection::InvokeError;
 use serde::Serialize;
 
-/// Why a call has no result.
+/// The error of an administrative request.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum AdminError {
@@ -48,11 +48,11 @@ pub enum AdminError {
         #[source]
         source: DecodeError,
     },
-    #[error("the broker does not show the password of {0}: sign in as a super user")]
+    #[error("the broker does not reveal the password of {0}; sign in as a super user")]
     HiddenPassword(String),
     #[error("no name server was given")]
     NoNameServer,
-    #[error("there is no cluster {name}; there is {}", known.join(", "))]
+    #[error("there is no cluster {name}; the known clusters are: {}", known.join(", "))]
     ClusterNotFound { name: String, known: Vec<String> },
     #[error("no broker has the topic {0}")]
     TopicNotFound(String),
@@ -85,14 +85,14 @@ pub type Result<T> = std::result::Result<T, AdminError>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UnresponsiveBrokers {
-    /// All of them.
+    /// Every broker without a usable response, including those in `refused`.
     pub silent: Vec<String>,
-    /// Those that refuse to answer, for example because the user has no permission.
+    /// The brokers that rejected the request, for example because the user has no permission.
     pub refused: Vec<String>,
 }
 
 impl UnresponsiveBrokers {
-    /// Notes a broker without a usable response.
+    /// Records a broker without a usable response. `refused` says whether it rejected the request.
     pub fn add(&mut self, broker: &str, refused: bool) {
         self.silent.push(broker.to_owned());
         if refused {
@@ -109,7 +109,7 @@ impl UnresponsiveBrokers {
             .collect()
     }
 
-    /// Names each broker once.
+    /// Sorts both lists and removes duplicates.
     pub fn sort_and_dedup(&mut self) {
         for names in [&mut self.silent, &mut self.refused] {
             names.sort();

@@ -41,7 +41,7 @@ impl AdminClient {
         self.call_unit(broker, request).await
     }
 
-    /// Decides whether a group consumes a topic with pulls or with pops.
+    /// Sets whether a group consumes a topic in pull mode or in pop mode.
     pub async fn set_request_mode(
         &self,
         broker: &str,
@@ -64,8 +64,8 @@ impl AdminClient {
         self.call_unit(broker, request).await
     }
 
-    /// The configuration of one group; `None` if the broker does not have the group. This reads all
-    /// groups, because brokers of 4.9 have no request for one.
+    /// Returns the config of one group, or `None` if the broker does not have the group. All groups
+    /// are read, because 4.9 brokers have no request for a single one.
     pub async fn subscription_group(
         &self,
         broker: &str,
@@ -100,25 +100,32 @@ impl AdminClient {
         Ok(table.unwrap_or_default())
     }
 
-    /// All consumer groups of a broker; `None` if its table still has this version.
+    /// Returns all consumer groups of a broker, or `None` if its group table still has the version
+    /// `known_version`.
     pub async fn changed_subscription_groups(
         &self,
         broker: &str,
-        known: Option<DataVersion>,
+        known_version: Option<DataVersion>,
     ) -> Result<Option<SubscriptionGroupWrapper>> {
-        let mut forbidden = (DataVersion::default(), BTreeMap::new());
-        let rows = |page: SubscriptionGroupWrapper| {
-            if forbidden.0 != page.data_version {
-                forbidden = (page.data_version, BTreeMap::new());
+        // Each page has a part of the forbidden table. Start over if the version changes.
+        let mut forbidden_version = DataVersion::default();
+        let mut forbidden_table = BTreeMap::new();
+        let split_page = |page: SubscriptionGroupWrapper| {
+            if forbidden_version != page.data_version {
+                forbidden_version = page.data_version;
+                forbidden_table = BTreeMap::new();
             }
-            forbidden.1.extend(page.forbidden_table);
+            forbidden_table.extend(page.forbidden_table);
             (page.data_version, page.subscription_group_table)
         };
-        let table = self.fetch_paged_table(broker, &GROUPS, known, rows).await?;
+
+        let table = self
+            .fetch_paged_table(broker, &GROUPS, known_version, split_page)
+            .await?;
         Ok(table.map(
             |(data_version, subscription_group_table)| SubscriptionGroupWrapper {
                 data_version,
-                forbidden_table: forbidden.1,
+                forbidden_table,
                 subscription_group_table,
             },
         ))
@@ -173,7 +180,8 @@ impl AdminClient {
         .await
     }
 
-    /// A consumer's report about itself, through a broker that it is connected to.
+    /// Fetches a consumer's report about itself, through a broker that the consumer is connected
+    /// to.
     pub async fn consumer_running_info(
         &self,
         broker: &str,

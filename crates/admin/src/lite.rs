@@ -13,22 +13,23 @@ use serde::Serialize;
 use crate::client::{AdminClient, request};
 use crate::error::{AdminError, Result};
 
-/// What a group has not acknowledged in its lite topics, on all brokers that have responded.
+/// A group's unacknowledged messages in its lite topics, over all brokers that have responded.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LiteTopicLagSummary {
     /// The topic to which the group is bound.
     pub parent_topic: String,
-    /// The number of these messages.
+    /// The number of unacknowledged messages.
     pub total_lag_count: i64,
-    /// The age of the oldest, in milliseconds.
+    /// The age of the oldest unacknowledged message, in milliseconds.
     pub lag_ms: i64,
-    /// The few lite topics of each broker that have the most, in descending order.
+    /// The lite topics with the highest lag on each broker, in descending order of lag.
     pub lag_count_top_k: Vec<LiteLagInfo>,
 }
 
 impl LiteTopicLagSummary {
-    /// `None` unless a broker reports such a lag, which Apache's brokers never do.
+    /// Sums up the brokers' statistics. Returns `None` if no broker reports a lag in lite topics,
+    /// which Apache's brokers never do.
     pub(crate) fn of(parent: &str, brokers: &[ConsumeStats]) -> Option<Self> {
         let rows = brokers.iter().flat_map(|stats| &stats.lite_lag_top_k);
         Some(Self {
@@ -75,12 +76,15 @@ impl AdminClient {
         self.json(broker, request).await
     }
 
-    /// The queue of a lite topic among its parent's `queues`, each with its master's address. On
-    /// another broker its messages would not keep their order. `None` if it is absent or unknown.
+    /// Finds the queue that a lite topic belongs to, among the `queues` of its parent topic.
+    ///
+    /// Each of `queues` comes with its master's address. Messages sent to any other broker would
+    /// lose their order, so the result is `None` if the right queue is unavailable or unknown.
     ///
     /// # Errors
     ///
-    /// If a master fails whose queues no other one tells, or the topic is not of the type `LITE`.
+    /// Fails if a master does not respond and no other master reports its queues, or if the topic
+    /// is not of the type `LITE`.
     pub async fn lite_topic_queue<'a>(
         &self,
         queues: &'a [(MessageQueue, String)],
@@ -89,17 +93,26 @@ impl AdminClient {
         let Some((first, _)) = queues.first() else {
             return Ok(None);
         };
-        let all = self.collect_order_queues(queues, |topic| lite::is_parent(&topic.attributes));
-        let (all, failure) = all.await?;
-        let all = all.ok_or_else(|| AdminError::NotLiteParent(first.topic.clone()))?;
-        // Apache's masters do not tell the queues of one that has not responded.
+
+        let (queue_counts, failure) = self
+            .collect_order_queues(queues, |topic| lite::is_parent(&topic.attributes))
+            .await?;
+        let Some(queue_counts) = queue_counts else {
+            return Err(AdminError::NotLiteParent(first.topic.clone()));
+        };
+
+        // Apache's masters do not report the queues of another master that has not responded.
         let is_complete = queues
             .iter()
-            .all(|(queue, _)| all.queues_of(&queue.broker_name) > 0);
-        if let Some(error) = failure.filter(|_| !is_complete) {
-            return Err(error);
+            .all(|(queue, _)| queue_counts.queues_of(&queue.broker_name) > 0);
+        if !is_complete {
+            return match failure {
+                Some(error) => Err(error),
+                None => Ok(None),
+            };
         }
-        let owner = all.owner(lite_topic).filter(|_| is_complete);
+
+        let owner = queue_counts.owner(lite_topic);
         Ok(queues
             .iter()
             .find(|(queue, _)| owner == Some((&queue.broker_name, queue.queue_id))))
@@ -115,7 +128,8 @@ impl AdminClient {
         self.json(broker, request).await
     }
 
-    /// The lag of a group in one lite topic, or in all with lists of the `top_k` worst.
+    /// Returns the lag of a group in one lite topic. Without `lite_topic`, returns its total lag
+    /// and lists of the `top_k` lite topics that lag the most.
     pub async fn lite_group_info(
         &self,
         broker: &str,
@@ -132,7 +146,7 @@ impl AdminClient {
         self.json(broker, request).await
     }
 
-    /// Makes the broker look at all subscriptions of a group, or of one client, for messages.
+    /// Makes the broker check all subscriptions of a group, or of one client, for pending messages.
     pub async fn trigger_lite_dispatch(
         &self,
         broker: &str,
@@ -155,19 +169,23 @@ fn rank_by_count<'a>(rows: impl Iterator<Item = &'a LiteLagInfo>) -> Vec<LiteLag
     rows
 }
 
-/// The lag of a group on several brokers, without the names of group and parent. The lists have the
-/// rows of all, in their order.
+/// Merges the lag that several brokers report for a group. The top-k lists keep the rows of all
+/// brokers and are sorted again. The names of the group and the parent topic are left empty.
 pub fn merge_lite_lag<'a>(
     brokers: impl IntoIterator<Item = &'a GetLiteGroupInfoResponseBody> + Clone,
 ) -> GetLiteGroupInfoResponseBody {
-    let all = || brokers.clone().into_iter();
-    let times = all().map(|one| one.earliest_unconsumed_timestamp);
-    let mut by_time = Vec::from_iter(all().flat_map(|one| &one.lag_timestamp_top_k).cloned());
+    let reports = || brokers.clone().into_iter();
+    let times = reports().map(|report| report.earliest_unconsumed_timestamp);
+    let mut by_time = Vec::from_iter(
+        reports()
+            .flat_map(|report| &report.lag_timestamp_top_k)
+            .cloned(),
+    );
     by_time.sort_by_key(|row| row.earliest_unconsumed_timestamp);
     GetLiteGroupInfoResponseBody {
-        total_lag_count: all().map(|one| one.total_lag_count.max(0)).sum(),
+        total_lag_count: reports().map(|report| report.total_lag_count.max(0)).sum(),
         earliest_unconsumed_timestamp: times.filter(|ms| *ms > 0).min().unwrap_or(-1),
-        lag_count_top_k: rank_by_count(all().flat_map(|one| &one.lag_count_top_k)),
+        lag_count_top_k: rank_by_count(reports().flat_map(|report| &report.lag_count_top_k)),
         lag_timestamp_top_k: by_time,
         ..GetLiteGroupInfoResponseBody::default()
     }

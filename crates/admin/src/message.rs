@@ -15,9 +15,9 @@ use crate::client::{AdminClient, header, request};
 use crate::error::{AdminError, Result};
 use crate::names::TOOLS_GROUP;
 
-/// Longer decompressed bodies are cut.
+/// The maximum size of a decompressed body, in bytes. Longer bodies are truncated.
 pub const MAX_CONTENT: u64 = 64 * 1024 * 1024;
-/// Limit of the body of a trace message. Clients send up to 128 KB.
+/// The maximum body size of a trace message, in bytes. Clients send up to 128 KB.
 const MAX_TRACE_CONTENT: u64 = 1024 * 1024;
 
 /// A message in owned form, for tools.
@@ -33,19 +33,19 @@ pub struct MessageExt {
     pub physical_offset: i64,
     /// The offset id: `store_host` and `physical_offset`.
     pub msg_id: String,
-    /// A number of the application.
+    /// A number whose meaning the application defines.
     pub flag: i32,
     /// Bits of [`sys_flag`].
     pub sys_flag: i32,
-    /// When it was sent, in milliseconds.
+    /// When the message was sent, in milliseconds since the epoch.
     pub born_timestamp: i64,
     /// The producer's address.
     pub born_host: SocketAddr,
-    /// When it was stored, in milliseconds.
+    /// When the message was stored, in milliseconds since the epoch.
     pub store_timestamp: i64,
     /// The broker's address.
     pub store_host: SocketAddr,
-    /// How often its consumption has failed.
+    /// How many times the consumption of the message has failed.
     pub reconsume_times: i32,
     /// The checksum of the body.
     pub body_crc: i32,
@@ -65,21 +65,21 @@ impl MessageExt {
             .unwrap_or(&self.msg_id)
     }
 
-    /// The body, decompressed if necessary, and at most this many bytes of it.
+    /// Returns the body, decompressed if necessary and truncated to `max_bytes`.
     ///
     /// # Errors
     ///
-    /// If the body is damaged or its compression is unknown.
-    pub fn content(&self, most: u64) -> std::result::Result<Cow<'_, [u8]>, DecompressError> {
+    /// Fails if the body is corrupted or its compression type is unknown.
+    pub fn content(&self, max_bytes: u64) -> std::result::Result<Cow<'_, [u8]>, DecompressError> {
         if self.sys_flag & sys_flag::COMPRESSED == 0 {
-            let most = usize::try_from(most).unwrap_or(usize::MAX);
-            return Ok(Cow::Borrowed(&self.body[..self.body.len().min(most)]));
+            let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+            return Ok(Cow::Borrowed(&self.body[..self.body.len().min(max_bytes)]));
         }
-        decompress(self.sys_flag, &self.body, most).map(Cow::Owned)
+        decompress(self.sys_flag, &self.body, max_bytes).map(Cow::Owned)
     }
 
-    /// What this message of a trace topic says about the message with this id. The client of each
-    /// record is the sender of this message.
+    /// Decodes this trace message, and returns its records about the message `msg_id`. The client
+    /// host of each record is set to the sender of the trace message.
     pub fn trace_records(&self, msg_id: &str) -> Vec<TraceRecord> {
         let content = self.content(MAX_TRACE_CONTENT).unwrap_or_default();
         let mut records = trace::decode(&String::from_utf8_lossy(&content));
@@ -133,11 +133,11 @@ pub enum MessageKeyKind {
 pub struct MessageKeyQuery<'a> {
     /// Full topic name.
     pub topic: &'a str,
-    /// What `key` is.
+    /// The property that `key` is compared with.
     pub key_kind: MessageKeyKind,
     /// The value to look for.
     pub key: &'a str,
-    /// Most messages to return.
+    /// The maximum number of messages to return.
     pub max_count: i32,
     /// Earliest and latest store time, in milliseconds.
     pub store_time_range_ms: (i64, i64),
@@ -146,7 +146,7 @@ pub struct MessageKeyQuery<'a> {
 }
 
 impl<'a> MessageKeyQuery<'a> {
-    /// The first page, of any time.
+    /// Creates a query for the first page, without a time limit.
     pub fn new(topic: &'a str, kind: MessageKeyKind, key: &'a str, max_count: i32) -> Self {
         Self {
             topic,
@@ -156,6 +156,19 @@ impl<'a> MessageKeyQuery<'a> {
             store_time_range_ms: (0, i64::MAX),
             previous_page_last_key: None,
         }
+    }
+
+    /// Whether a message has the topic and the key of this query.
+    fn matches(&self, message: &MessageExt) -> bool {
+        let value = |name: &str| message.properties.get(name).map_or("", String::as_str);
+        let has_key = match self.key_kind {
+            MessageKeyKind::Key => value("KEYS")
+                .split_whitespace()
+                .any(|word| word == self.key),
+            MessageKeyKind::UniqueKey => value("UNIQ_KEY") == self.key,
+            MessageKeyKind::Tag => value("TAGS") == self.key,
+        };
+        message.topic == self.topic && has_key
     }
 }
 
@@ -172,9 +185,11 @@ fn messages(address: &str, response: &RemotingCommand) -> Result<Vec<MessageExt>
         .collect()
 }
 
-/// Whether a group has consumed a message (upstream: `DefaultMQAdminExtImpl.messageTrackDetail`).
-/// `brokers`: the broker that has stored the message, with its group. `members` and `stats`: what
-/// brokers know of the group.
+/// Returns whether a group has consumed a message, as the name of a `TrackType` (upstream:
+/// `DefaultMQAdminExtImpl.messageTrackDetail`).
+///
+/// `brokers` has the name of the broker group that stores the message. `members` and `stats` are
+/// the consumer group's connections and offsets, as the brokers report them.
 pub fn track_type(
     message: &MessageExt,
     brokers: &[&str],
@@ -187,27 +202,29 @@ pub fn track_type(
     if stats.offset_table.is_empty() {
         return "CONSUME_BROADCASTING";
     }
-    let consumed = stats.offset_table.iter().any(|(queue, offsets)| {
+
+    let is_consumed = stats.offset_table.iter().any(|(queue, offsets)| {
         queue.topic == message.topic
             && queue.queue_id == message.queue_id
             && brokers.contains(&queue.broker_name.as_str())
             && offsets.consumer_offset > message.queue_offset
     });
-    if !consumed {
+    if !is_consumed {
         return "NOT_CONSUME_YET";
     }
+
     let tag = message
         .properties
         .get("TAGS")
         .map_or("null", String::as_str);
-    let wanted = members
+    let is_subscribed = members
         .subscription_table
         .get(&message.topic)
-        .is_none_or(|wanted| {
-            let tags = &wanted.tags_set;
+        .is_none_or(|subscription| {
+            let tags = &subscription.tags_set;
             tags.is_empty() || tags.contains("*") || tags.contains(tag)
         });
-    if wanted {
+    if is_subscribed {
         "CONSUMED"
     } else {
         "CONSUMED_BUT_FILTERED"
@@ -252,8 +269,8 @@ impl AdminClient {
         Ok(messages(broker, &response)?.into_iter().next())
     }
 
-    /// The newest messages that the query asks for. The broker compares only hashes, so others are
-    /// removed here.
+    /// Returns the newest messages that match the query. The broker compares only hashes, so false
+    /// matches are removed here.
     pub async fn query_message(
         &self,
         broker: &str,
@@ -275,6 +292,7 @@ impl AdminClient {
             index_type: (kind == MessageKeyKind::Tag).then(|| "T".to_owned()),
             last_key: query.previous_page_last_key.map(str::to_owned),
         };
+
         let response = self
             .invoke(broker, request(request_code::QUERY_MESSAGE, &header))
             .await?;
@@ -288,23 +306,10 @@ impl AdminClient {
                 remark: response.remark.unwrap_or_default(),
             });
         }
-        let mut found = messages(broker, &response)?;
-        found.retain(|message| {
-            let value = |name| {
-                message
-                    .properties
-                    .get(name)
-                    .map(String::as_str)
-                    .unwrap_or_default()
-            };
-            message.topic == topic
-                && match kind {
-                    MessageKeyKind::Key => value("KEYS").split_whitespace().any(|word| word == key),
-                    MessageKeyKind::UniqueKey => value("UNIQ_KEY") == key,
-                    MessageKeyKind::Tag => value("TAGS") == key,
-                }
-        });
-        Ok(found)
+
+        let mut candidates = messages(broker, &response)?;
+        candidates.retain(|message| query.matches(message));
+        Ok(candidates)
     }
 
     /// Raw entries of a ConsumeQueue.
@@ -328,8 +333,8 @@ impl AdminClient {
             .await
     }
 
-    /// Pulls once without waiting: returns the messages from `queue_offset` on, and the next
-    /// offset.
+    /// Pulls once, without long polling. Returns the messages from `queue_offset` on, and the
+    /// response header, which has the next offset.
     pub async fn pull(
         &self,
         broker: &str,
@@ -349,12 +354,14 @@ impl AdminClient {
             expression_type: Some("TAG".to_owned()),
             ..PullMessageRequestHeader::default()
         };
+
         let response = self
             .invoke(
                 broker,
                 request(request_code::PULL_MESSAGE, &request_header).for_physical_queue(),
             )
             .await?;
+
         match response.code {
             response_code::SUCCESS
             | response_code::PULL_NOT_FOUND

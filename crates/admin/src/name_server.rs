@@ -29,16 +29,19 @@ impl AdminClient {
         .await
     }
 
-    /// The same, with the names of the broker groups that took messages, and of which no broker is
-    /// registered any more. Apache's name servers report none.
+    /// Returns the cluster information of one name server, and the names of the missing broker
+    /// groups: those that used to accept messages but no longer have a registered broker. Apache's
+    /// name servers report no missing groups.
     pub async fn cluster_info_and_missing_groups(
         &self,
         name_server: &str,
     ) -> Result<(ClusterInfo, Vec<String>)> {
         let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
         let response = self.call(name_server, request).await?;
-        let missing = response.ext(MISSING_BROKER_GROUPS_FIELD).into_iter();
-        let missing = missing.flat_map(|names| names.split(';').map(str::to_owned));
+        let missing = response
+            .ext(MISSING_BROKER_GROUPS_FIELD)
+            .into_iter()
+            .flat_map(|names| names.split(';').map(str::to_owned));
         Ok((body(name_server, &response)?, missing.collect()))
     }
 
@@ -76,7 +79,7 @@ impl AdminClient {
     /// [`AdminError::ClusterNotFound`] if the name servers do not know the cluster.
     pub async fn masters(&self, cluster: Option<&str>) -> Result<BTreeMap<String, String>> {
         let info = self.cluster_info().await?;
-        let mut found = masters(&info.broker_addr_table);
+        let mut address_by_broker = masters(&info.broker_addr_table);
         if let Some(cluster) = cluster {
             let Some(names) = info.cluster_addr_table.get(cluster) else {
                 return Err(AdminError::ClusterNotFound {
@@ -84,9 +87,9 @@ impl AdminClient {
                     known: info.cluster_addr_table.into_keys().collect(),
                 });
             };
-            found.retain(|name, _| names.contains(name));
+            address_by_broker.retain(|name, _| names.contains(name));
         }
-        Ok(found)
+        Ok(address_by_broker)
     }
 
     /// Checks that every broker group with this topic has a master, in one cluster or in all. A
@@ -94,7 +97,7 @@ impl AdminClient {
     ///
     /// # Errors
     ///
-    /// As [`require_masters`].
+    /// [`AdminError::NoMaster`] with the first broker group that has no master.
     pub async fn require_topic_masters(&self, topic: &str, cluster: Option<&str>) -> Result<()> {
         let route = self.topic_route(topic).await?;
         let groups = route.iter().flat_map(|route| &route.broker_datas);

@@ -1,5 +1,5 @@
-//! What routes, permissions, versions and names of topics and groups mean. All tools show them in
-//! the same way.
+//! Helpers that interpret routes, permissions and the names of topics and groups, so that all tools
+//! show them in the same way.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,11 @@ use protocol::constants::MASTER_ID;
 
 use crate::error::{AdminError, Result};
 
-/// The consumer group as which tools read messages.
+/// The consumer group that tools use to read messages.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
-/// Messages with a delay level wait here, one queue for each level. So do the retries of pulls.
+/// The topic in which messages with a delay level wait, with one queue for each level. The retries
+/// of pull-mode consumers wait here too.
 pub const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
 
 /// The `host:port` of a client that a broker reports in Java's form, such as `/10.0.0.7:48014`.
@@ -22,8 +23,11 @@ pub fn client_address(reported: &str) -> &str {
     reported.rsplit('/').next().unwrap_or(reported)
 }
 
-/// The addresses of the masters, by broker name. While a group has no master, another replica
-/// stands in: it answers requests, and refuses most changes. See [`require_masters`] for the others.
+/// Returns the addresses of the masters, by broker name.
+///
+/// For a group without a master, the address of another replica is returned. That replica responds
+/// to requests, but rejects most changes. [`require_masters`] guards the changes that it would
+/// accept.
 pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
     brokers
         .iter()
@@ -31,12 +35,12 @@ pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, Strin
         .collect()
 }
 
-/// Checks that these groups have masters. A slave confirms the deletion of a topic, a reset of
-/// offsets and a change of its configuration, but its master never learns of them.
+/// Checks that each of these broker groups has a master. A slave acknowledges a topic deletion, an
+/// offset reset or a config change, but its master never learns of it.
 ///
 /// # Errors
 ///
-/// [`AdminError::NoMaster`] with the first group that has none.
+/// [`AdminError::NoMaster`] with the first group that has no master.
 pub fn require_masters<'a>(groups: impl IntoIterator<Item = &'a BrokerData>) -> Result<()> {
     let mut groups = groups.into_iter();
     match groups.find(|group| !group.broker_addrs.contains_key(&MASTER_ID)) {
@@ -58,7 +62,7 @@ fn address_of(data: &BrokerData) -> Option<String> {
         .cloned()
 }
 
-/// Topics that brokers create for themselves at start.
+/// Whether this is one of the topics that brokers create for themselves at startup.
 pub fn is_system_topic(topic: &str) -> bool {
     const NAMES: [&str; 8] = [
         "SELF_TEST_TOPIC",
@@ -76,7 +80,7 @@ pub fn is_system_topic(topic: &str) -> bool {
         || topic.ends_with("_REPLY_TOPIC")
 }
 
-/// Groups that brokers and tools create for themselves.
+/// Whether this is one of the groups that brokers and tools create for themselves.
 pub fn is_system_group(group: &str) -> bool {
     const NAMES: [&str; 4] = [
         TOOLS_GROUP,

@@ -12,12 +12,12 @@ use crate::client::{AdminClient, request};
 use crate::error::Result;
 use crate::names::{route_brokers, route_queues};
 
-/// The place to which a group is reset.
+/// The position that a group's offsets are reset to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OffsetResetTarget {
     /// The oldest stored message.
     Start,
-    /// Only new messages.
+    /// The end of the queue, so that only new messages are consumed.
     End,
     /// The first message at or after this time in milliseconds.
     Time(i64),
@@ -31,13 +31,13 @@ pub struct OffsetResetPreviewRow {
     pub broker: String,
     /// The number of the queue on its broker.
     pub queue_id: i32,
-    /// `None` if the group has no offset yet.
+    /// The committed offset before the reset, or `None` if the group has none yet.
     pub current: Option<i64>,
     /// The offset after the reset.
     pub new: i64,
-    /// Messages that the group will not get.
+    /// The number of messages that the group will skip.
     pub skipped: i64,
-    /// Messages that the group will get a second time.
+    /// The number of messages that will be redelivered to the group.
     pub repeated: i64,
 }
 
@@ -63,7 +63,8 @@ pub struct QueueOffsetResetResult {
     pub queue: MessageQueue,
     /// The group's offset now.
     pub new_consumer_offset: i64,
-    /// If the broker left the reset to this client: the offsets before, and that of the target.
+    /// The offsets before the reset, and the target offset. Set only if this client performed the
+    /// reset itself, because the broker does not reset offline groups.
     pub offline_old_and_target_offsets: Option<(OffsetWrapper, i64)>,
 }
 
@@ -93,8 +94,8 @@ impl AdminClient {
         .await
     }
 
-    /// Resets a group, online or not, on the brokers of a route. Without `force`, offsets only move
-    /// back. Returns the outcome by broker name.
+    /// Resets a group's offsets on the brokers of a route, whether or not the group is online.
+    /// Without `force`, offsets only move backwards. Returns the outcome by broker name.
     pub async fn reset_offsets(
         &self,
         route: &TopicRouteData,
@@ -108,11 +109,12 @@ impl AdminClient {
             OffsetResetTarget::End => -1,
             OffsetResetTarget::Time(ms) => ms,
         };
-        let by_broker = |(queue, offset)| QueueOffsetResetResult {
+        let to_result = |(queue, offset)| QueueOffsetResetResult {
             queue,
             new_consumer_offset: offset,
             offline_old_and_target_offsets: None,
         };
+
         let mut outcomes = BTreeMap::new();
         for (name, address) in route_brokers(route) {
             let outcome = match self
@@ -124,13 +126,14 @@ impl AdminClient {
                     self.reset_offline(&address, group, topic, target, force)
                         .await
                 }
-                other => other.map(|offsets| offsets.0.into_iter().map(by_broker).collect()),
+                other => other.map(|offsets| offsets.0.into_iter().map(to_result).collect()),
             };
             outcomes.insert(name, outcome);
         }
         outcomes
     }
 
+    /// Resets a group that has no members by committing the target offset for each queue.
     async fn reset_offline(
         &self,
         broker: &str,
@@ -153,22 +156,23 @@ impl AdminClient {
                 offsets.consumer_offset = range.min_offset;
             }
         }
-        let mut done = Vec::new();
+
+        let mut results = Vec::new();
         for (queue, before) in queues {
-            let wanted = self.target_offset(broker, &queue, target).await?;
+            let target_offset = self.target_offset(broker, &queue, target).await?;
             let mut offset = before.consumer_offset;
-            if force || wanted <= offset {
-                offset = wanted;
+            if force || target_offset <= offset {
+                offset = target_offset;
                 self.update_consumer_offset(broker, group, topic, queue.queue_id, offset)
                     .await?;
             }
-            done.push(QueueOffsetResetResult {
+            results.push(QueueOffsetResetResult {
                 queue,
                 new_consumer_offset: offset,
-                offline_old_and_target_offsets: Some((before, wanted)),
+                offline_old_and_target_offsets: Some((before, target_offset)),
             });
         }
-        Ok(done)
+        Ok(results)
     }
 
     async fn target_offset(
@@ -319,7 +323,7 @@ impl AdminClient {
             .consume_time_span_set)
     }
 
-    /// Resets the offsets of a group to a time; −1 means the end of each queue.
+    /// Resets the offsets of a group on one broker to a time. −1 means the end of each queue.
     pub async fn reset_offset(
         &self,
         broker: &str,
@@ -337,7 +341,8 @@ impl AdminClient {
             queue_id: None,
         };
         let mut request = request(request_code::INVOKE_BROKER_TO_RESET_OFFSET, &header);
-        // The broker writes objects as keys only for languages that can read them.
+        // The broker writes JSON objects as map keys only for clients whose language can parse
+        // them.
         request.language = LanguageCode::Java;
         Ok(self
             .json::<ResetOffsetBody>(broker, request)

@@ -21,7 +21,7 @@ pub(super) struct MetadataTablePage<T> {
 pub(super) struct MetadataPageAssembler<T> {
     version: Option<DataVersion>,
     rows: BTreeMap<String, T>,
-    /// How often the table has changed during reading.
+    /// How many times the table has changed while it was being read.
     restart_count: u32,
 }
 
@@ -36,7 +36,7 @@ pub(super) enum MetadataPagingStep {
     GiveUp,
 }
 
-/// After this many changes during reading, the caller has to try again later.
+/// If the table changes more often than this while it is being read, the caller must retry later.
 const MAX_RESTARTS: u32 = 5;
 
 impl<T> Default for MetadataPageAssembler<T> {
@@ -57,13 +57,15 @@ impl<T> MetadataPageAssembler<T> {
 
     /// Adds a page.
     pub(super) fn add(&mut self, page: MetadataTablePage<T>) -> MetadataPagingStep {
-        let whole = page.total_row_count.is_none();
-        let none_left = page.rows.is_empty();
+        let is_whole_table = page.total_row_count.is_none();
+        let is_empty_page = page.rows.is_empty();
+
+        // If the table has changed, the earlier pages are stale.
         if self.version.is_some_and(|version| version != page.version) {
             self.version = None;
             self.rows.clear();
             self.restart_count += 1;
-            if !whole {
+            if !is_whole_table {
                 return if self.restart_count > MAX_RESTARTS {
                     MetadataPagingStep::GiveUp
                 } else {
@@ -71,14 +73,13 @@ impl<T> MetadataPageAssembler<T> {
                 };
             }
         }
+
         self.version = Some(page.version);
         self.rows.extend(page.rows);
-        if whole
-            || none_left
-            || page
-                .total_row_count
-                .is_some_and(|total| self.rows.len() >= total)
-        {
+        let has_all_rows = page
+            .total_row_count
+            .is_some_and(|total| self.rows.len() >= total);
+        if is_whole_table || is_empty_page || has_all_rows {
             return MetadataPagingStep::Done;
         }
         MetadataPagingStep::From(self.rows.len())

@@ -26,22 +26,22 @@ pub(crate) fn now_ms() -> i64 {
         .unwrap_or(0)
 }
 
-/// A message that was stored, although a flush or a slave may have been late.
+/// The result of sending a message that was stored, even if its flush or replication timed out.
 pub struct SendResult {
     /// A name of upstream's `SendStatus`.
     pub status: &'static str,
-    /// Where the message is.
+    /// The response header, which says where the message is stored.
     pub header: SendMessageResponseHeader,
 }
 
 impl SendResult {
-    /// Whether the message is as safe as the broker promises: the status is `SEND_OK`.
+    /// Whether the status is `SEND_OK`, so that the message is as durable as the broker promises.
     pub fn is_acknowledged(&self) -> bool {
         self.status == SEND_OK
     }
 }
 
-/// Sends one message to one queue. `properties` has the format of the protocol.
+/// Sends one message to one queue. `properties` must be encoded as in the protocol.
 pub async fn send_to(
     admin: &AdminClient,
     group: &str,
@@ -64,10 +64,12 @@ pub async fn send_to(
         .for_physical_queue()
         .with_header(&request_header)
         .with_body(body.to_vec());
+
     let response = admin
         .client()
         .invoke(address, request, SEND_TIMEOUT)
         .await?;
+
     let status = match response.code {
         response_code::SUCCESS => SEND_OK,
         response_code::FLUSH_DISK_TIMEOUT
@@ -87,8 +89,8 @@ pub async fn send_to(
     })
 }
 
-/// 32 hexadecimal digits in the same format as other producers (address, process, class, time,
-/// counter). Only its uniqueness matters.
+/// Generates a message id of 32 hexadecimal digits, in the format that other producers use
+/// (address, process, class, time, counter). Only its uniqueness matters.
 pub fn unique_id(counter: u64) -> String {
     let pid = std::process::id() & 0xffff;
     format!(
@@ -101,6 +103,13 @@ pub fn unique_id(counter: u64) -> String {
 
 /// The writable queues of brokers with a master, as other clients compute them.
 pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
+    // The template topic has more queues than a topic created from it.
+    let max_queues = if is_existing_topic(route) {
+        i32::MAX
+    } else {
+        DEFAULT_QUEUES
+    };
+
     let mut queues = Vec::new();
     for data in route
         .queue_datas
@@ -113,15 +122,7 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
             .find(|b| b.broker_name == data.broker_name)
             .and_then(|b| b.broker_addrs.get(&MASTER_ID));
         let Some(address) = master else { continue };
-        // The template topic has more queues than a topic created from it.
-        for id in 0..data.write_queue_nums.clamp(
-            0,
-            if is_existing_topic(route) {
-                i32::MAX
-            } else {
-                DEFAULT_QUEUES
-            },
-        ) {
+        for id in 0..data.write_queue_nums.clamp(0, max_queues) {
             queues.push((
                 MessageQueue::new(topic, &data.broker_name, id),
                 address.clone(),
@@ -132,8 +133,12 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
 }
 
 impl AdminClient {
-    /// The write queues of all broker groups, also of absent ones, if the topic of these
-    /// [`publish_queues`] `is_placed` among them. Fails only if no master tells.
+    /// Returns a topic's number of write queues in every broker group, including groups that are
+    /// currently absent.
+    ///
+    /// `queues` is the result of [`publish_queues`]. `is_placed` says whether a topic with the
+    /// given config maps its keys to these queues; if it does not, the result is `None`. The call
+    /// fails only if no master responds.
     pub async fn order_queues(
         &self,
         queues: &[(MessageQueue, String)],
@@ -142,25 +147,29 @@ impl AdminClient {
         Ok(self.collect_order_queues(queues, is_placed).await?.0)
     }
 
-    /// [`Self::order_queues`], with the error of a master that has not told.
+    /// Like [`Self::order_queues`], but also returns the error of a master that has failed.
     pub(crate) async fn collect_order_queues(
         &self,
         queues: &[(MessageQueue, String)],
         is_placed: fn(&TopicConfig) -> bool,
     ) -> Result<(Option<OrderTopicQueueCounts>, Option<AdminError>)> {
-        let masters = queues.chunk_by(|a, b| a.1 == b.1).map(async |of_master| {
-            let (queue, address) = &of_master[0];
-            let config = self.topic_config(address, &queue.topic).await?;
-            Ok((queue.broker_name.as_str(), config))
-        });
+        let requests = queues
+            .chunk_by(|a, b| a.1 == b.1)
+            .map(async |master_queues| {
+                let (queue, address) = &master_queues[0];
+                let config = self.topic_config(address, &queue.topic).await?;
+                Ok((queue.broker_name.as_str(), config))
+            });
+
         let mut lists = Vec::new();
         let mut has_response = false;
         let mut failure = None::<AdminError>;
-        for response in join_all(masters).await {
+        for response in join_all(requests).await {
             has_response |= response.is_ok();
             match response {
                 Ok((group, Some(config))) if is_placed(&config) => {
-                    // The list follows a change of the topic only after a moment.
+                    // The stored list lags briefly behind a change of the topic, so the master's
+                    // actual queue count takes precedence.
                     let mut list = OrderTopicQueueCounts::of(&config).unwrap_or_default();
                     list.set(group, config.writable_queues());
                     lists.push((group, Some(list)));
@@ -169,13 +178,14 @@ impl AdminClient {
                 Err(error) => failure = Some(error),
             }
         }
-        if let Some(error) = failure.take_if(|_| !has_response) {
+        if !has_response && let Some(error) = failure {
             return Err(error);
         }
-        // The masters arrive at the same list with their next round.
-        let mut all = OrderTopicQueueCounts::default();
-        all.merge(&lists, &[]);
-        Ok(((!lists.is_empty()).then_some(all), failure))
+
+        // The masters will compute the same merged list in their next round.
+        let mut merged = OrderTopicQueueCounts::default();
+        merged.merge(&lists, &[]);
+        Ok(((!lists.is_empty()).then_some(merged), failure))
     }
 }
 

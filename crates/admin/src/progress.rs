@@ -14,7 +14,7 @@ use crate::names::{consumer_lag, is_system_group};
 use crate::produce::now_ms;
 use crate::trend::{COMMIT_INTERVAL, ConsumerGroupHistory};
 
-/// Topics of one group whose waiting times are asked for.
+/// The maximum number of a group's topics for which the waiting times are requested.
 const MAX_TIMED_TOPICS: usize = 8;
 
 /// What one broker knows of a consumer group.
@@ -45,7 +45,7 @@ pub struct QueueProgressRow {
     pub lag_ms: Option<i64>,
     /// When the last consumed message was stored.
     pub last_consumed_ms: Option<i64>,
-    /// Whether the group has consumed something lately; `None` without an earlier sample.
+    /// Whether the committed offset has moved recently, or `None` if there is no earlier sample.
     pub moved: Option<bool>,
     /// The client that reads the queue.
     pub member: Option<String>,
@@ -66,7 +66,7 @@ impl BrokerConsumeProgress {
                     0 => Some(0),
                     _ => self.lag_ms.get(queue).copied(),
                 },
-                last_consumed_ms: Some(offsets.last_timestamp).filter(|at| *at > 0),
+                last_consumed_ms: Some(offsets.last_timestamp).filter(|timestamp| *timestamp > 0),
                 ..QueueProgressRow::default()
             })
     }
@@ -86,7 +86,7 @@ pub struct ConsumerGroupSummary {
     pub lag: i64,
 }
 
-/// `None` if the broker does not know the group or the topic.
+/// Maps the errors for an unknown group or topic to `None`.
 fn if_known(response: Result<ConsumeStats>) -> Result<Option<ConsumeStats>> {
     use response_code::{CONSUMER_NOT_ONLINE, SUBSCRIPTION_GROUP_NOT_EXIST, TOPIC_NOT_EXIST};
     match response.as_ref().err().and_then(AdminError::code) {
@@ -117,8 +117,8 @@ impl AdminClient {
         Ok(sum)
     }
 
-    /// The consumer groups of all masters, without those of the system. If one of them is active,
-    /// this takes a [`COMMIT_INTERVAL`], because its rate needs a second sample.
+    /// Lists the consumer groups of all masters, except system groups. If any group is active, the
+    /// call takes a [`COMMIT_INTERVAL`], because a rate needs a second sample.
     pub async fn group_summaries(&self) -> Result<Vec<ConsumerGroupSummary>> {
         let masters = self.masters(None).await?;
         let mut groups = BTreeSet::new();
@@ -126,8 +126,10 @@ impl AdminClient {
             let table = self.subscription_groups(address).await?;
             groups.extend(table.subscription_group_table.into_keys());
         }
+
+        // Summarize each group, and take a first sample of the active ones.
         let mut summaries = Vec::new();
-        let mut active = Vec::new();
+        let mut active_groups = Vec::new();
         for group in groups.into_iter().filter(|group| !is_system_group(group)) {
             let mut members = BTreeSet::new();
             for address in masters.values() {
@@ -135,12 +137,13 @@ impl AdminClient {
                     members.extend(connection.connection_set.into_iter().map(|c| c.client_id));
                 }
             }
+
             let stats = self.group_stats(&group, None).await?.unwrap_or_default();
             if !members.is_empty() || stats.consume_tps > 0.0 {
                 let mut history = ConsumerGroupHistory::default();
                 history.record([(now_ms(), &stats)]);
-                let due = Instant::now() + COMMIT_INTERVAL;
-                active.push((summaries.len(), due, history));
+                let next_sample_at = Instant::now() + COMMIT_INTERVAL;
+                active_groups.push((summaries.len(), next_sample_at, history));
             }
             summaries.push(ConsumerGroupSummary {
                 group,
@@ -149,11 +152,15 @@ impl AdminClient {
                 lag: consumer_lag(&stats),
             });
         }
-        for (index, due, mut history) in active {
-            tokio::time::sleep_until(due).await;
+
+        // The second sample yields the rate.
+        for (index, next_sample_at, mut history) in active_groups {
+            tokio::time::sleep_until(next_sample_at).await;
             let summary = &mut summaries[index];
-            let stats = self.group_stats(&summary.group, None).await?;
-            let stats = stats.unwrap_or_default();
+            let stats = self
+                .group_stats(&summary.group, None)
+                .await?
+                .unwrap_or_default();
             history.record([(now_ms(), &stats)]);
             summary.consumed_per_second = history.trend().consumed_per_second;
             summary.lag = consumer_lag(&stats);
@@ -168,23 +175,26 @@ impl AdminClient {
         group: &str,
     ) -> Result<BrokerConsumeProgress> {
         let stats = if_known(self.consume_stats(broker, group, None).await)?.unwrap_or_default();
-        let behind: BTreeSet<&String> = stats
+
+        let lagging_topics: BTreeSet<&String> = stats
             .offset_table
             .iter()
             .filter(|(_, offsets)| offsets.lag() > 0)
             .map(|(queue, _)| &queue.topic)
             .collect();
-        let spans = behind
+        let spans = lagging_topics
             .into_iter()
             .take(MAX_TIMED_TOPICS)
             .map(|topic| self.consume_time_span(broker, group, topic));
+
         let now = now_ms();
         let lag_ms = join_all(spans)
             .await
             .into_iter()
             .flatten()
             .flatten()
-            // If the next message is deleted already, brokers subtract −1 from the current time.
+            // If the next message has already been deleted, brokers subtract −1 from the current
+            // time. Ignore that value.
             .filter(|span| (0..now).contains(&span.delay_time))
             .map(|span| (span.message_queue, span.delay_time))
             .collect();

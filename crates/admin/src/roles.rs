@@ -24,19 +24,23 @@ pub struct ReplicaRoleInfo {
     pub lag_bytes: Option<u64>,
 }
 
-/// Adds the reports of dledger members, and their lag as the leader reports it.
+/// Updates `roles` with the state that each dledger member reports, and with its lag as the leader
+/// reports it. Both maps are keyed by broker address.
 pub fn apply_dledger_status(
-    found: &mut BTreeMap<String, ReplicaRoleInfo>,
+    roles: &mut BTreeMap<String, ReplicaRoleInfo>,
     statuses: &BTreeMap<String, DLedgerStatus>,
 ) {
-    for (address, own) in statuses {
-        let of_group = statuses.values().filter(|other| other.group == own.group);
-        let leader = of_group
+    for (address, status) in statuses {
+        let group_statuses = statuses
+            .values()
+            .filter(|other| other.group == status.group);
+        let leader = group_statuses
             .filter(|other| other.state == DLedgerState::Leader)
             .max_by_key(|other| other.term);
-        let seen = leader.and_then(|l| l.members.iter().find(|m| m.id == own.self_id));
-        let standing = found.entry(address.clone()).or_default();
-        standing.role = match own.state {
+        let leaders_view = leader.and_then(|l| l.members.iter().find(|m| m.id == status.self_id));
+
+        let info = roles.entry(address.clone()).or_default();
+        info.role = match status.state {
             DLedgerState::Leader => "leader",
             DLedgerState::Candidate => "candidate",
             DLedgerState::Learner => "learner",
@@ -44,42 +48,46 @@ pub fn apply_dledger_status(
             DLedgerState::Follower => "follower",
             DLedgerState::Unknown => "unknown",
         };
-        standing.term = Some(own.term);
-        standing.lag_bytes = seen
-            .filter(|_| own.state != DLedgerState::Leader)
-            .map(|m| u64::try_from(m.lag_bytes).unwrap_or(0));
+        info.term = Some(status.term);
+        info.lag_bytes = if status.state == DLedgerState::Leader {
+            None
+        } else {
+            leaders_view.map(|member| u64::try_from(member.lag_bytes).unwrap_or(0))
+        };
     }
 }
 
-/// `ends`: the end of each broker's log.
+/// Combines the name servers' table with the end offsets of the brokers' logs, to get the role and
+/// lag of each broker. `log_ends` and the result are keyed by broker address.
 pub fn combine(
     table: &ClusterInfo,
-    ends: &BTreeMap<String, u64>,
+    log_ends: &BTreeMap<String, u64>,
 ) -> BTreeMap<String, ReplicaRoleInfo> {
-    let mut found = BTreeMap::new();
+    let mut roles = BTreeMap::new();
     for data in table.broker_addr_table.values() {
-        let master = data
+        let master_end = data
             .broker_addrs
             .get(&MASTER_ID)
-            .and_then(|address| ends.get(address));
+            .and_then(|address| log_ends.get(address));
         for (id, address) in &data.broker_addrs {
-            let slave = *id != MASTER_ID;
-            let behind = master
-                .zip(ends.get(address))
-                // The brokers are asked one after the other, so a slave may seem to be ahead.
-                .map(|(master, own)| master.saturating_sub(*own));
-            found.insert(
+            let is_slave = *id != MASTER_ID;
+            let lag_bytes = match (master_end, log_ends.get(address)) {
+                // The brokers are queried one after the other, so a slave may seem to be ahead.
+                (Some(master_end), Some(end)) if is_slave => Some(master_end.saturating_sub(*end)),
+                _ => None,
+            };
+            roles.insert(
                 address.clone(),
                 ReplicaRoleInfo {
-                    role: if slave { "slave" } else { "master" },
+                    role: if is_slave { "slave" } else { "master" },
                     broker_id: Some(*id),
                     term: None,
-                    lag_bytes: behind.filter(|_| slave),
+                    lag_bytes,
                 },
             );
         }
     }
-    found
+    roles
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@ use std::str::FromStr;
 
 use protocol::health::BrokerHealthReport;
 
-/// The state and the statistics of a broker. What it does not report is `None`.
+/// The state and the statistics of a broker. A field is `None` if the broker does not report it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BrokerRuntimeInfo {
-    /// The version of Apache RocketMQ that the broker is, or is compatible with: `V4_9_8`.
+    /// The Apache RocketMQ version that the broker runs or is compatible with, such as `V4_9_8`.
     pub version_desc: Option<String>,
     /// The version of RocketCluster; `None` for a broker of Apache RocketMQ.
     pub rocket_cluster_version: Option<String>,
@@ -30,24 +30,25 @@ pub struct BrokerRuntimeInfo {
     pub commit_log_disk_ratio: Option<f64>,
     /// When the oldest message was stored, in milliseconds; −1 if there is none.
     pub earliest_message_timestamp: Option<i64>,
-    /// Transactions that are not decided. Only our brokers report it.
+    /// The number of transactions that are neither committed nor rolled back. Only our brokers
+    /// report it.
     pub open_transactions: Option<i64>,
     /// Stored messages.
     pub put_counts: DailyMessageCounts,
     /// Delivered messages.
     pub get_counts: DailyMessageCounts,
-    /// Only our brokers report it.
+    /// The broker's health report. Apache's brokers do not send one.
     pub health: Option<BrokerHealthReport>,
     /// The whole response, for tools that print it.
     pub raw_table: BTreeMap<String, String>,
 }
 
-/// Numbers of messages by day. They begin at 0 when the broker starts.
+/// Message counts per day. The counts restart at 0 when the broker starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DailyMessageCounts {
-    /// Between the last two midnights.
+    /// The number of messages between the last two midnights.
     pub yesterday: Option<i64>,
-    /// Since midnight.
+    /// The number of messages since midnight.
     pub today: Option<i64>,
 }
 
@@ -68,7 +69,8 @@ impl BrokerRuntimeInfo {
     }
 }
 
-/// The first word of a value. Rates have three: for ten seconds, one minute and ten minutes.
+/// Parses the first word of a value. A rate has three words: the averages over ten seconds, one
+/// minute and ten minutes.
 fn parse<T: FromStr>(raw: &BTreeMap<String, String>, key: &str) -> Option<T> {
     raw.get(key)?.split_whitespace().next()?.parse().ok()
 }
@@ -77,13 +79,14 @@ impl From<BTreeMap<String, String>> for BrokerRuntimeInfo {
     fn from(raw: BTreeMap<String, String>) -> Self {
         let text = |key: &str| raw.get(key).cloned();
         let counts = |kind: &str| {
-            let total = |at: &str| parse::<i64>(&raw, &format!("msg{kind}Total{at}"));
+            let total = |moment: &str| parse::<i64>(&raw, &format!("msg{kind}Total{moment}"));
             let between = |from, to| total(to)?.checked_sub(total(from)?);
             DailyMessageCounts {
                 yesterday: between("YesterdayMorning", "TodayMorning"),
                 today: between("TodayMorning", "TodayNow"),
             }
         };
+
         Self {
             version_desc: text("brokerVersionDesc"),
             rocket_cluster_version: text("rocketClusterVersion"),

@@ -10,26 +10,27 @@ use protocol::message::{MessageId, property};
 use serde::Serialize;
 
 use crate::client::AdminClient;
-use crate::error::{AdminError, Result, UnresponsiveBrokers};
+use crate::error::{Result, UnresponsiveBrokers};
 use crate::message::{MAX_CONTENT, MessageExt, MessageKeyKind, MessageKeyQuery};
 use crate::names::{route_brokers, route_queues, select_broker_addr};
 
-/// Time between two reports of how far a search is.
+/// The interval between two progress reports of a search.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Messages of one request, and of the first requests to all queues.
+/// The maximum number of messages per pull request.
 const BATCH: i64 = 32;
 
-const FIRST_READ: i64 = 512;
+/// The number of messages that the first requests to all queues read together.
+const FIRST_READ_TOTAL: i64 = 512;
 
-/// When a search stops early.
+/// The limits at which a search stops early.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageSearchLimits {
-    /// Matching messages.
+    /// The maximum number of matching messages.
     pub max_matches: usize,
-    /// Messages that are read.
+    /// The maximum number of messages to read.
     pub max_scanned: usize,
-    /// Duration of the search.
+    /// The maximum duration of the search.
     pub timeout: Duration,
 }
 
@@ -40,15 +41,15 @@ pub enum MessageSearchEndReason {
     /// There are no more messages.
     #[default]
     Complete,
-    /// There are no more on the brokers that respond.
+    /// There are no more messages on the brokers that responded, but some brokers did not respond.
     Silent,
     /// [`MessageSearchLimits::max_matches`] is reached.
     Full,
     /// [`MessageSearchLimits::max_scanned`] is reached.
     Limit,
-    /// [`MessageSearchLimits::timeout`] is over.
+    /// [`MessageSearchLimits::timeout`] has expired.
     Time,
-    /// The index has returned as many as were requested.
+    /// The index has returned as many messages as were requested.
     Most,
 }
 
@@ -59,11 +60,12 @@ pub struct MessageSearchCriteria {
     pub tag: String,
     /// A part of the body, or a property as `name=value`.
     pub body_or_property_text: String,
-    /// The first millisecond that counts.
+    /// The earliest store time, inclusive, in milliseconds.
     pub from_ms: i64,
-    /// The last millisecond that counts.
+    /// The latest store time, inclusive, in milliseconds.
     pub to_ms: i64,
-    /// Messages of that last millisecond that an earlier part of the search has read.
+    /// The number of messages stored at exactly `to_ms` to skip, because an earlier part of the
+    /// search has read them.
     pub already_read_count_at_to_ms: usize,
 }
 
@@ -91,13 +93,14 @@ impl MessageSearchCriteria {
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MessageSearchResults<T> {
-    /// The newest come first.
+    /// The matching messages, newest first.
     pub messages: Vec<T>,
-    /// Messages that were read.
+    /// The number of messages that were read.
     pub read: usize,
     /// Why the search ended.
     pub end: MessageSearchEndReason,
-    /// Where the search goes on: the last millisecond that counts, and messages of it to skip.
+    /// Where to resume the search: the `to_ms` and the `already_read_count_at_to_ms` of the next
+    /// [`MessageSearchCriteria`].
     pub next: Option<(i64, usize)>,
     /// Brokers whose messages may be missing.
     #[serde(flatten)]
@@ -109,9 +112,9 @@ struct ReverseQueueCursor {
     broker_address: String,
     queue: MessageQueue,
     min_offset: i64,
-    /// The offset after the next message that is not read yet.
+    /// The exclusive end of the offsets that have not been read yet.
     unread_end_offset: i64,
-    /// The oldest comes first.
+    /// The messages that have been read but not yet examined, oldest first.
     buffered: Vec<MessageExt>,
 }
 
@@ -120,23 +123,29 @@ impl ReverseQueueCursor {
         admin: &AdminClient,
         address: &str,
         queue: &MessageQueue,
-        wanted: &MessageSearchCriteria,
+        criteria: &MessageSearchCriteria,
         batch: i64,
     ) -> Result<Self> {
         let topic = &queue.topic;
-        let id = queue.queue_id;
-        let first = admin.min_offset(address, topic, id).await?;
-        let min_offset = match wanted.from_ms {
-            0 => first,
+        let queue_id = queue.queue_id;
+
+        let oldest_offset = admin.min_offset(address, topic, queue_id).await?;
+        let min_offset = match criteria.from_ms {
+            0 => oldest_offset,
             from => admin
-                .search_offset(address, topic, id, from)
+                .search_offset(address, topic, queue_id, from)
                 .await?
-                .max(first),
+                .max(oldest_offset),
         };
-        let unread_end_offset = match wanted.to_ms {
-            i64::MAX => admin.max_offset(address, topic, id).await?,
-            to => admin.search_offset(address, topic, id, to + 1).await?,
+        let unread_end_offset = match criteria.to_ms {
+            i64::MAX => admin.max_offset(address, topic, queue_id).await?,
+            to => {
+                admin
+                    .search_offset(address, topic, queue_id, to + 1)
+                    .await?
+            }
         };
+
         let mut cursor = Self {
             broker_address: address.to_owned(),
             queue: queue.clone(),
@@ -148,30 +157,33 @@ impl ReverseQueueCursor {
         Ok(cursor)
     }
 
-    /// Reads the messages before the ones that were read last.
+    /// If the buffer is empty, refills it with up to `batch` messages that precede those read so
+    /// far.
     async fn fill(&mut self, admin: &AdminClient, batch: i64) -> Result<()> {
         while self.buffered.is_empty() && self.unread_end_offset > self.min_offset {
             let begin = (self.unread_end_offset - batch).max(self.min_offset);
-            let mut at = begin;
+            let mut offset = begin;
+
             // A response may have fewer messages than it was asked for.
-            while at < self.unread_end_offset {
-                let most = i32::try_from(self.unread_end_offset - at).unwrap_or(i32::MAX);
-                let (found, head) = admin
+            while offset < self.unread_end_offset {
+                let max_count = i32::try_from(self.unread_end_offset - offset).unwrap_or(i32::MAX);
+                let (messages, header) = admin
                     .pull(
                         &self.broker_address,
                         &self.queue.topic,
                         self.queue.queue_id,
-                        at,
-                        most,
+                        offset,
+                        max_count,
                     )
                     .await?;
-                at = match found.last() {
+                offset = match messages.last() {
                     Some(last) => last.queue_offset + 1,
-                    None if head.next_begin_offset > at => head.next_begin_offset,
+                    None if header.next_begin_offset > offset => header.next_begin_offset,
                     None => self.unread_end_offset,
                 };
-                self.buffered.extend(found);
+                self.buffered.extend(messages);
             }
+
             self.buffered
                 .retain(|message| message.queue_offset < self.unread_end_offset);
             self.unread_end_offset = begin;
@@ -179,47 +191,52 @@ impl ReverseQueueCursor {
         Ok(())
     }
 
-    /// The newest messages come first; of the same millisecond, always in the same order.
+    /// The sort key of the cursor's next message, which is greatest for the newest message. The
+    /// queue and the offset break ties, so that the order is the same in every search.
     fn rank(&self) -> Option<(i64, &MessageQueue, i64)> {
         let head = self.buffered.last()?;
         Some((head.store_timestamp, &self.queue, head.queue_offset))
     }
 }
 
-/// A search for the newest messages of a topic. Whoever drops it, ends it: nothing more is read.
+/// A search for the newest messages of a topic. Dropping it cancels the search.
 pub struct RunningMessageSearch<T> {
     criteria: MessageSearchCriteria,
     limits: MessageSearchLimits,
     to_row: fn(&str, &MessageExt) -> T,
     started_at: Instant,
     cursors: Vec<ReverseQueueCursor>,
-    /// When the message was stored that was read last, and how many of this millisecond were read.
-    last_store_ms_and_read_count: (i64, usize),
+    /// The store time of the message that was read last.
+    last_store_ms: i64,
+    /// How many messages with the store time `last_store_ms` have been read.
+    read_count_at_last_store_ms: usize,
     /// The results so far.
     pub results: MessageSearchResults<T>,
 }
 
 impl<T: Default> RunningMessageSearch<T> {
-    /// Looks for the ends of the queues. `row` gets the broker name and a matching message, and
-    /// returns what is kept of it.
+    /// Starts a search by opening a cursor at the end of each queue. `to_row` converts a broker
+    /// name and a matching message to the row that is kept in the results.
     pub async fn begin(
         admin: &AdminClient,
         route: &TopicRouteData,
         topic: &str,
         criteria: MessageSearchCriteria,
         limits: MessageSearchLimits,
-        row: fn(&str, &MessageExt) -> T,
+        to_row: fn(&str, &MessageExt) -> T,
     ) -> Self {
         // Queues that consumers no longer read may still have messages.
         let queues = route_queues(route, topic, |q| q.read_queue_nums.max(q.write_queue_nums));
         let started_at = Instant::now();
-        let batch = (FIRST_READ / i64::try_from(queues.len().max(1)).unwrap_or(1)).clamp(4, BATCH);
-        let opened = queues.iter().map(|(queue, address)| {
+        let queue_count = i64::try_from(queues.len().max(1)).unwrap_or(1);
+        let batch = (FIRST_READ_TOTAL / queue_count).clamp(4, BATCH);
+
+        let pending_cursors = queues.iter().map(|(queue, address)| {
             ReverseQueueCursor::new(admin, address, queue, &criteria, batch)
         });
         let mut results = MessageSearchResults::default();
         let mut cursors = Vec::new();
-        for ((queue, _), cursor) in queues.iter().zip(join_all(opened).await) {
+        for ((queue, _), cursor) in queues.iter().zip(join_all(pending_cursors).await) {
             match cursor {
                 Ok(cursor) => cursors.push(cursor),
                 Err(error) => results
@@ -227,39 +244,45 @@ impl<T: Default> RunningMessageSearch<T> {
                     .add(&queue.broker_name, error.code().is_some()),
             }
         }
+
         Self {
-            last_store_ms_and_read_count: (criteria.to_ms, 0),
+            last_store_ms: criteria.to_ms,
+            read_count_at_last_store_ms: 0,
             criteria,
             limits,
-            to_row: row,
+            to_row,
             started_at,
             cursors,
             results,
         }
     }
 
-    /// Reads on for a moment. Returns whether the search is not at its end.
+    /// Continues the search for a short time. Returns `false` once the search has ended.
     pub async fn advance(&mut self, admin: &AdminClient) -> bool {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            if let Some(end) = self.step(admin).await {
-                let found = &mut self.results;
-                let all_answered = found.missing.silent.is_empty();
-                found.next = (end != MessageSearchEndReason::Complete)
-                    .then_some(self.last_store_ms_and_read_count);
-                found.end = match end {
-                    MessageSearchEndReason::Complete if !all_answered => {
-                        MessageSearchEndReason::Silent
-                    }
-                    end => end,
-                };
-                found.missing.sort_and_dedup();
+            if let Some(reason) = self.step(admin).await {
+                self.record_end(reason);
                 return false;
             }
-            if began.elapsed() >= PROGRESS_INTERVAL {
+            if started_at.elapsed() >= PROGRESS_INTERVAL {
                 return true;
             }
         }
+    }
+
+    /// Records in the results why the search has ended, and where it can be resumed.
+    fn record_end(&mut self, reason: MessageSearchEndReason) {
+        let results = &mut self.results;
+        let is_complete = reason == MessageSearchEndReason::Complete;
+        results.next =
+            (!is_complete).then_some((self.last_store_ms, self.read_count_at_last_store_ms));
+        results.end = if is_complete && !results.missing.silent.is_empty() {
+            MessageSearchEndReason::Silent
+        } else {
+            reason
+        };
+        results.missing.sort_and_dedup();
     }
 
     /// Searches to the end.
@@ -268,7 +291,7 @@ impl<T: Default> RunningMessageSearch<T> {
         self.results
     }
 
-    /// Looks at one message. Returns why the search ends, if it does.
+    /// Examines the newest remaining message. Returns the reason if the search has ended.
     async fn step(&mut self, admin: &AdminClient) -> Option<MessageSearchEndReason> {
         let newest = self
             .cursors
@@ -277,6 +300,7 @@ impl<T: Default> RunningMessageSearch<T> {
         let Some(cursor) = newest.filter(|cursor| !cursor.buffered.is_empty()) else {
             return Some(MessageSearchEndReason::Complete);
         };
+
         if self.results.messages.len() >= self.limits.max_matches {
             return Some(MessageSearchEndReason::Full);
         }
@@ -286,6 +310,7 @@ impl<T: Default> RunningMessageSearch<T> {
         if self.started_at.elapsed() >= self.limits.timeout {
             return Some(MessageSearchEndReason::Time);
         }
+
         let message = cursor.buffered.pop()?;
         if cursor.buffered.is_empty()
             && let Err(error) = cursor.fill(admin, BATCH).await
@@ -294,15 +319,19 @@ impl<T: Default> RunningMessageSearch<T> {
             missing.add(&cursor.queue.broker_name, error.code().is_some());
             cursor.unread_end_offset = cursor.min_offset;
         }
-        if message.store_timestamp != self.last_store_ms_and_read_count.0 {
-            self.last_store_ms_and_read_count = (message.store_timestamp, 0);
+
+        // Skip the messages that an earlier part of the search has already read.
+        if message.store_timestamp != self.last_store_ms {
+            self.last_store_ms = message.store_timestamp;
+            self.read_count_at_last_store_ms = 0;
         }
-        self.last_store_ms_and_read_count.1 += 1;
-        if self.last_store_ms_and_read_count.0 == self.criteria.to_ms
-            && self.last_store_ms_and_read_count.1 <= self.criteria.already_read_count_at_to_ms
+        self.read_count_at_last_store_ms += 1;
+        if self.last_store_ms == self.criteria.to_ms
+            && self.read_count_at_last_store_ms <= self.criteria.already_read_count_at_to_ms
         {
             return None;
         }
+
         self.results.read += 1;
         if self.criteria.matches(&message) {
             let row = (self.to_row)(&cursor.queue.broker_name, &message);
@@ -313,19 +342,19 @@ impl<T: Default> RunningMessageSearch<T> {
 }
 
 impl AdminClient {
-    /// The messages that the brokers of a route find, the oldest first.
+    /// Runs a query on all brokers of a route. Returns the matching messages, oldest first.
     pub async fn query_topic(
         &self,
         route: &TopicRouteData,
         query: &MessageKeyQuery<'_>,
     ) -> Result<Vec<MessageExt>> {
-        let mut found = Vec::new();
+        let mut messages = Vec::new();
         for address in route_brokers(route).values() {
-            found.extend(self.query_message(address, query).await?);
+            messages.extend(self.query_message(address, query).await?);
         }
-        found.sort_by_key(|message| message.store_timestamp);
-        found.truncate(usize::try_from(query.max_count).unwrap_or(0));
-        Ok(found)
+        messages.sort_by_key(|message| message.store_timestamp);
+        messages.truncate(usize::try_from(query.max_count).unwrap_or(0));
+        Ok(messages)
     }
 
     /// The message with this unique id or offset id.
@@ -335,20 +364,14 @@ impl AdminClient {
         topic: &str,
         id: &str,
     ) -> Result<Option<MessageExt>> {
-        match self
-            .query_topic(
-                route,
-                &MessageKeyQuery::new(topic, MessageKeyKind::UniqueKey, id, 1),
-            )
-            .await?
-            .pop()
-        {
-            None => self.by_offset_id(route, topic, id).await,
-            found => Ok(found),
+        let query = MessageKeyQuery::new(topic, MessageKeyKind::UniqueKey, id, 1);
+        match self.query_topic(route, &query).await?.pop() {
+            Some(message) => Ok(Some(message)),
+            None => self.find_by_offset_id(route, topic, id).await,
         }
     }
 
-    async fn by_offset_id(
+    async fn find_by_offset_id(
         &self,
         route: &TopicRouteData,
         topic: &str,
@@ -357,74 +380,85 @@ impl AdminClient {
         let Some(id) = MessageId::parse(id) else {
             return Ok(None);
         };
+
         // A unique id can look like an offset id with a random address.
         let host = id.host.to_string();
         let has_host = |broker: &BrokerData| broker.broker_addrs.values().any(|a| *a == host);
         if !route.broker_datas.iter().any(has_host) {
             return Ok(None);
         }
-        let found = self.view_message(&host, id.phy_offset).await?;
-        Ok(found.filter(|message| message.topic == topic))
+
+        let message = self.view_message(&host, id.phy_offset).await?;
+        Ok(message.filter(|message| message.topic == topic))
     }
 
-    /// The messages with this unique id, offset id or key, from the brokers that respond. `row` is
-    /// as in [`RunningMessageSearch::begin`].
+    /// Finds the messages with this unique id, offset id or key on the brokers that respond.
+    /// `to_row` converts a broker name and a message to the row that is kept in the results.
     pub async fn look_up<T: Default>(
         &self,
         route: &TopicRouteData,
         topic: &str,
         id: &str,
-        most: usize,
-        row: fn(&str, &MessageExt) -> T,
+        max_matches: usize,
+        to_row: fn(&str, &MessageExt) -> T,
     ) -> MessageSearchResults<T> {
-        let max = i32::try_from(most).unwrap_or(i32::MAX);
-        let responses = join_all(route.broker_datas.iter().map(|broker| async move {
-            let only = TopicRouteData {
-                broker_datas: vec![broker.clone()],
-                ..TopicRouteData::default()
-            };
-            let mut found = self
-                .query_topic(
-                    &only,
-                    &MessageKeyQuery::new(topic, MessageKeyKind::UniqueKey, id, max),
-                )
-                .await?;
-            found.extend(
-                self.query_topic(
-                    &only,
-                    &MessageKeyQuery::new(topic, MessageKeyKind::Key, id, max),
-                )
-                .await?,
-            );
-            match self.by_offset_id(&only, topic, id).await {
-                // A broker that has no message at this position responds with an error.
-                Err(error) if error.code().is_some() => {}
-                message => found.extend(message?),
-            }
-            Ok::<_, AdminError>(found)
-        }))
-        .await;
+        let max_count = i32::try_from(max_matches).unwrap_or(i32::MAX);
+        let mut lookups = Vec::new();
+        for broker in &route.broker_datas {
+            lookups.push(self.look_up_on_broker(broker, topic, id, max_count));
+        }
+        let responses = join_all(lookups).await;
+
+        // The map sorts the rows, newest first, and removes duplicates.
         let mut results = MessageSearchResults::default();
-        let mut sorted = BTreeMap::new();
+        let mut rows = BTreeMap::new();
         for (broker, response) in route.broker_datas.iter().zip(responses) {
             let name = &broker.broker_name;
             match response {
-                Ok(found) => sorted.extend(found.iter().map(|m| {
+                Ok(messages) => rows.extend(messages.iter().map(|m| {
                     let rank = (Reverse(m.store_timestamp), name, m.queue_id, m.queue_offset);
-                    (rank, row(name, m))
+                    (rank, to_row(name, m))
                 })),
                 Err(error) => results.missing.add(name, error.code().is_some()),
             }
         }
-        results.read = sorted.len();
-        results.messages = sorted.into_values().collect();
-        if results.read >= most {
+
+        results.read = rows.len();
+        results.messages = rows.into_values().collect();
+        if results.read >= max_matches {
             results.end = MessageSearchEndReason::Most;
         }
         results
     }
 
-    /// The message at an offset of a queue; `None` if there is none, or no longer.
+    /// Looks `id` up in one broker group: as a unique id, as a key, and as an offset id.
+    async fn look_up_on_broker(
+        &self,
+        broker: &BrokerData,
+        topic: &str,
+        id: &str,
+        max_count: i32,
+    ) -> Result<Vec<MessageExt>> {
+        let route = TopicRouteData {
+            broker_datas: vec![broker.clone()],
+            ..TopicRouteData::default()
+        };
+
+        let mut messages = Vec::new();
+        for kind in [MessageKeyKind::UniqueKey, MessageKeyKind::Key] {
+            let query = MessageKeyQuery::new(topic, kind, id, max_count);
+            messages.extend(self.query_topic(&route, &query).await?);
+        }
+
+        match self.find_by_offset_id(&route, topic, id).await {
+            // A broker that has no message at this position responds with an error.
+            Err(error) if error.code().is_some() => {}
+            message => messages.extend(message?),
+        }
+        Ok(messages)
+    }
+
+    /// Returns the message at an offset of a queue, or `None` if it does not exist or has expired.
     pub async fn message_at(
         &self,
         route: &TopicRouteData,
@@ -434,9 +468,11 @@ impl AdminClient {
         let Some(address) = select_broker_addr(route, &queue.broker_name) else {
             return Ok(None);
         };
-        let (mut found, _) = self
+        let (mut messages, _) = self
             .pull(&address, &queue.topic, queue.queue_id, offset, 1)
             .await?;
-        Ok(found.pop().filter(|message| message.queue_offset == offset))
+        Ok(messages
+            .pop()
+            .filter(|message| message.queue_offset == offset))
     }
 }

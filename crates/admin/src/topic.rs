@@ -22,9 +22,9 @@ const TOPICS: PagedMetadataTableSpec = PagedMetadataTableSpec {
 /// What happens to the entries of other brokers in an ordered topic's `orderConf`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderConfUpdateMode {
-    /// They are removed, because the change is for the whole cluster.
+    /// The entries of other brokers are removed, because the change applies to the whole cluster.
     Replace,
-    /// They stay.
+    /// The entries of other brokers are kept.
     Merge,
 }
 
@@ -34,7 +34,8 @@ pub enum OrderConfUpdateMode {
 pub struct TopicChangeResultsByServer<T> {
     /// One result for each broker, in the order in which they were given.
     pub broker_results: Vec<Result<()>>,
-    /// `None` if the name servers need no change, or if a broker has failed.
+    /// The result of updating the name servers. It is `None` if they need no change, or if a broker
+    /// has failed.
     pub name_server_result: Option<Result<T>>,
 }
 
@@ -51,9 +52,11 @@ impl<T> TopicChangeResultsByServer<T> {
 }
 
 impl AdminClient {
-    /// Creates or changes a topic on these masters. For an ordered topic, it then writes their
-    /// entries of `orderConf` to the name servers, and reports them: `broker-a:4;broker-b:4`.
-    /// `attributes` are changes as in [`AdminClient::change_topic`].
+    /// Creates or changes a topic on these masters.
+    ///
+    /// For an ordered topic, it then writes the masters' `orderConf` entries to the name servers,
+    /// and returns those entries, such as `broker-a:4;broker-b:4`. `attributes` lists attribute
+    /// changes as for [`AdminClient::change_topic`].
     pub async fn apply_topic(
         &self,
         masters: &[String],
@@ -70,29 +73,32 @@ impl AdminClient {
         self.finish_topic_change(brokers, &ordered, update).await
     }
 
-    /// If all brokers have taken a change, writes the entries of `orderConf` for those in
-    /// `ordered`, which has their addresses and settings.
+    /// Completes a topic change by writing the `orderConf` entries, provided that every broker has
+    /// accepted the change. `ordered` has the address and the topic config of each broker that
+    /// needs an entry.
     pub(crate) async fn finish_topic_change(
         &self,
-        brokers: Vec<Result<()>>,
+        broker_results: Vec<Result<()>>,
         ordered: &[(&str, &TopicConfig)],
         update: OrderConfUpdateMode,
     ) -> TopicChangeResultsByServer<String> {
-        let mut name_servers = None;
+        let mut name_server_result = None;
         if let Some((_, topic)) = ordered.first()
-            && brokers.iter().all(Result::is_ok)
+            && broker_results.iter().all(Result::is_ok)
         {
-            name_servers = Some(
+            name_server_result = Some(
                 self.write_order_conf(&topic.topic_name, ordered, update)
                     .await,
             );
         }
         TopicChangeResultsByServer {
-            broker_results: brokers,
-            name_server_result: name_servers,
+            broker_results,
+            name_server_result,
         }
     }
 
+    /// Writes the `orderConf` of the topic `name` to the name servers. Returns the entries of the
+    /// brokers in `ordered`.
     async fn write_order_conf(
         &self,
         name: &str,
@@ -101,31 +107,42 @@ impl AdminClient {
     ) -> Result<String> {
         let mut brokers = BTreeMap::new();
         for (broker, address) in self.masters(None).await? {
-            if let Some((_, topic)) = ordered.iter().find(|(at, _)| *at == address) {
+            if let Some((_, topic)) = ordered
+                .iter()
+                .find(|(ordered_address, _)| *ordered_address == address)
+            {
                 brokers.insert(broker, topic.write_queue_nums);
             }
         }
+
         let mut entries: Vec<String> = brokers
             .iter()
             .map(|(broker, queues)| format!("{broker}:{queues}"))
             .collect();
-        let own = entries.join(";");
+        let new_entries = entries.join(";");
+
         if update == OrderConfUpdateMode::Merge
-            && let Some(before) = self.get_kv(ORDER_TOPIC_CONFIG, name).await?
+            && let Some(stored_conf) = self.get_kv(ORDER_TOPIC_CONFIG, name).await?
         {
             let broker_of = |entry: &str| Some(entry.split_once(':')?.0.to_owned());
-            let is_other =
+            let is_other_broker =
                 |entry: &&str| broker_of(entry).is_some_and(|b| !brokers.contains_key(&b));
-            entries.extend(before.split(';').filter(is_other).map(str::to_owned));
+            entries.extend(
+                stored_conf
+                    .split(';')
+                    .filter(is_other_broker)
+                    .map(str::to_owned),
+            );
             entries.sort_by_key(|entry| broker_of(entry));
         }
+
         self.put_kv(ORDER_TOPIC_CONFIG, name, &entries.join(";"))
             .await?;
-        Ok(own)
+        Ok(new_entries)
     }
 
-    /// Deletes a topic on these masters, and then its route for one cluster or for all. In the
-    /// other order, a broker would register the topic again.
+    /// Deletes a topic on these masters, and then deletes its route for one cluster or for all. In
+    /// the reverse order, a broker would register the topic again.
     pub async fn delete_topic(
         &self,
         masters: impl IntoIterator<Item = &String>,
@@ -138,6 +155,7 @@ impl AdminClient {
                 .map(|address| self.delete_topic_in_broker(address, topic)),
         )
         .await;
+
         let mut name_servers = None;
         if brokers.iter().all(Result::is_ok) {
             name_servers = Some(self.delete_topic_in_name_servers(topic, cluster).await);
@@ -155,7 +173,7 @@ impl AdminClient {
             .await
     }
 
-    /// Like [`AdminClient::create_topic`], with changes of attributes as the protocol has them:
+    /// Like [`AdminClient::create_topic`], but takes attribute changes in the protocol's format:
     /// `+key=value,-key`.
     pub async fn change_topic(
         &self,
@@ -211,13 +229,14 @@ impl AdminClient {
         Ok(table.unwrap_or_default())
     }
 
-    /// All topics of a broker; `None` if its table still has this version.
+    /// Returns all topics of a broker, or `None` if its topic table still has the version
+    /// `known_version`.
     pub async fn changed_topic_configs(
         &self,
         broker: &str,
-        known: Option<DataVersion>,
+        known_version: Option<DataVersion>,
     ) -> Result<Option<TopicConfigSerializeWrapper>> {
-        let rows = |mut page: TopicConfigSerializeWrapper| {
+        let split_page = |mut page: TopicConfigSerializeWrapper| {
             // Apache's brokers have the mappings of static topics in a table of their own.
             for (name, mapping) in page.topic_queue_mapping_detail_map.unwrap_or_default() {
                 if let Some(topic) = page.topic_config_table.get_mut(&name) {
@@ -226,7 +245,10 @@ impl AdminClient {
             }
             (page.data_version, page.topic_config_table)
         };
-        let table = self.fetch_paged_table(broker, &TOPICS, known, rows).await?;
+
+        let table = self
+            .fetch_paged_table(broker, &TOPICS, known_version, split_page)
+            .await?;
         Ok(table.map(
             |(data_version, topic_config_table)| TopicConfigSerializeWrapper {
                 data_version,
@@ -258,7 +280,8 @@ impl AdminClient {
         self.json(broker, RemotingCommand::request(code)).await
     }
 
-    /// What would be missing if the broker were removed. Only our masters answer this.
+    /// Returns the unconsumed messages that would be lost if the broker were removed. Only
+    /// RocketCluster masters support this request.
     pub async fn unread_messages(&self, broker: &str) -> Result<UnreadMessages> {
         let code = request_code::GET_UNREAD_MESSAGES;
         self.json(broker, RemotingCommand::request(code)).await
@@ -286,9 +309,9 @@ impl AdminClient {
     }
 }
 
-/// The attributes of a topic or consumer group in a request: `+key` with its value, and `-key`.
-/// Brokers refuse to set an attribute that cannot be changed again, even to the same value, so only
-/// differences are in it.
+/// Returns the attribute changes for a request about a topic or consumer group: `+key` with a value
+/// to set it, and `-key` to remove it. Unchanged attributes are omitted, because brokers refuse to
+/// set an immutable attribute again, even to the same value.
 pub fn attribute_patch(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
@@ -304,7 +327,7 @@ pub fn attribute_patch(
     set.chain(removed).collect()
 }
 
-/// [`attribute_patch`] as a header has it: `+key=value,-key`.
+/// Formats the result of [`attribute_patch`] for a request header: `+key=value,-key`.
 pub fn attribute_changes(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,

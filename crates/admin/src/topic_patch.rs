@@ -18,9 +18,10 @@ pub struct TopicConfigPatch {
     pub read_queues: Option<i32>,
     /// The number of queues that producers write to.
     pub write_queues: Option<i32>,
-    /// An existing topic gets no fewer read queues, so its messages can still be consumed.
+    /// Whether an existing topic keeps at least its current read queues, so that its messages can
+    /// still be consumed.
     pub never_shrinks_read_queues: bool,
-    /// [`PERM_READ`], [`PERM_WRITE`] or both. Other bits of the permission stay.
+    /// [`PERM_READ`], [`PERM_WRITE`] or both. The other permission bits are kept.
     pub perm: Option<i32>,
     /// Marks the topic as ordered.
     pub order: bool,
@@ -33,7 +34,7 @@ pub struct TopicConfigPatch {
 pub struct BrokerTopicConfigDiff {
     /// The broker's address.
     pub address: String,
-    /// `None` if the topic is created.
+    /// The topic's current config, or `None` if the patch creates the topic on this broker.
     pub before: Option<TopicConfig>,
     after: TopicConfig,
     /// Whether the broker's entry in the topic's `orderConf` is written.
@@ -48,7 +49,8 @@ impl TopicConfigPatch {
             && self.attributes.is_empty()
     }
 
-    /// A broker that lacks the topic begins with `template`.
+    /// Computes the effect of the patch on one broker. If the broker lacks the topic, the patch is
+    /// applied to `template`.
     fn change(
         &self,
         address: &str,
@@ -59,10 +61,10 @@ impl TopicConfigPatch {
         let mut after = before.as_ref().unwrap_or(template).clone();
         after.write_queue_nums = self.write_queues.unwrap_or(after.write_queue_nums);
         after.read_queue_nums = match (self.read_queues, &before) {
-            (Some(given), Some(old)) if self.never_shrinks_read_queues => {
-                given.max(old.read_queue_nums)
+            (Some(requested), Some(old)) if self.never_shrinks_read_queues => {
+                requested.max(old.read_queue_nums)
             }
-            (Some(given), _) => given,
+            (Some(requested), _) => requested,
             (None, Some(old)) => old.read_queue_nums,
             (None, None) => after.read_queue_nums.max(after.write_queue_nums),
         };
@@ -71,10 +73,12 @@ impl TopicConfigPatch {
         }
         after.order |= self.order || has_order_conf;
         after.attributes.extend(self.attributes.clone());
+
+        let writes_order_conf =
+            after.order && (self.order || self.write_queues.is_some() || before.is_none());
         BrokerTopicConfigDiff {
             address: address.to_owned(),
-            writes_order_conf: after.order
-                && (self.order || self.write_queues.is_some() || before.is_none()),
+            writes_order_conf,
             before,
             after,
         }
@@ -82,18 +86,21 @@ impl TopicConfigPatch {
 }
 
 impl BrokerTopicConfigDiff {
-    /// Why consumers could no longer read some messages after this change, if so.
+    /// Returns the reason if this change would make some messages unreadable for consumers.
     pub fn hiding_reason(&self) -> Option<String> {
-        let none = TopicConfig::new("", 0, 0);
+        let empty_config = TopicConfig::new("", 0, 0);
         let after = &self.after;
-        let before = self.before.as_ref().unwrap_or(&none);
+        let before = self.before.as_ref().unwrap_or(&empty_config);
         let read = after.read_queue_nums;
         let write = after.write_queue_nums;
+
         if before.perm & !after.perm & PERM_READ != 0 {
             Some("the topic loses its read permission".to_owned())
         } else if read < before.read_queue_nums {
-            let all = before.read_queue_nums;
-            Some(format!("consumers read only {read} of its {all} queues"))
+            let current = before.read_queue_nums;
+            Some(format!(
+                "consumers read only {read} of its {current} queues"
+            ))
         } else if write > read.max(before.write_queue_nums) {
             Some(format!(
                 "producers write to {write} queues, but consumers read only {read}"
@@ -105,8 +112,9 @@ impl BrokerTopicConfigDiff {
 }
 
 impl AdminClient {
-    /// The settings of a topic on each of these brokers; `None` only where a broker says that it
-    /// does not have the topic. Unlike [`AdminClient::topic_config`], it works with RocketMQ 4.
+    /// Returns the config of a topic on each of these brokers. An entry is `None` only if the
+    /// broker responds that it does not have the topic. Unlike [`AdminClient::topic_config`], this
+    /// also works with RocketMQ 4.
     pub async fn topic_on_each(
         &self,
         brokers: &[String],
@@ -115,64 +123,76 @@ impl AdminClient {
         try_join_all(brokers.iter().map(|broker| async move {
             match self.topic_config(broker, topic).await {
                 Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) => {
-                    let mut all = self.topic_configs(broker).await?;
-                    Ok(all.topic_config_table.remove(topic))
+                    let mut table = self.topic_configs(broker).await?;
+                    Ok(table.topic_config_table.remove(topic))
                 }
-                found => found,
+                response => response,
             }
         }))
         .await
     }
 
-    /// What a patch would do on each of these masters. Nothing is changed. A master that lacks the
-    /// topic begins with the settings of the first one that has it, or else with `default`, which
-    /// also names the topic. A change of the permission alone creates the topic on no further master.
+    /// Computes what a patch would do on each of these masters, without changing anything.
+    ///
+    /// A master that lacks the topic starts from the config of the first master that has it, or
+    /// else from `default`, which also gives the topic name. A patch that changes only the
+    /// permission does not create an existing topic on additional masters.
     pub async fn plan_topic_patch(
         &self,
         masters: &[String],
         default: &TopicConfig,
         patch: &TopicConfigPatch,
     ) -> Result<Vec<BrokerTopicConfigDiff>> {
-        let present = self.topic_on_each(masters, &default.topic_name).await?;
-        let template = present.iter().flatten().next().unwrap_or(default).clone();
-        let is_new = present.iter().all(Option::is_none);
-        let creates = !patch.is_only_perm() || is_new;
+        let configs = self.topic_on_each(masters, &default.topic_name).await?;
+        let template = configs.iter().flatten().next().unwrap_or(default).clone();
+        let is_new = configs.iter().all(Option::is_none);
+        let creates_missing = !patch.is_only_perm() || is_new;
         let changes_write_queues =
-            patch.write_queues.is_some() || creates && present.contains(&None);
-        // A broker's flag follows `orderConf` with a delay. It decides only without a name server.
+            patch.write_queues.is_some() || creates_missing && configs.contains(&None);
+
+        // A broker's order flag lags behind `orderConf`, so the flag alone decides only if there is
+        // no name server.
         let has_order_conf = !is_new
             && changes_write_queues
             && match self.get_kv(ORDER_TOPIC_CONFIG, &default.topic_name).await {
                 Err(AdminError::NoNameServer) => false,
                 order_conf => order_conf?.is_some(),
             };
+
         let change = |(address, before): (&String, _)| {
             patch.change(address, before, &template, has_order_conf)
         };
-        let affected = masters.iter().zip(present);
-        let affected = affected.filter(|(_, before)| creates || before.is_some());
+        let affected = masters
+            .iter()
+            .zip(configs)
+            .filter(|(_, before)| creates_missing || before.is_some());
         Ok(affected.map(change).collect())
     }
 
-    /// Makes the changes of [`AdminClient::plan_topic_patch`]. A broker that is down keeps its
-    /// entry in the `orderConf` of an ordered topic, or keys would move to other queues.
+    /// Applies the changes from [`AdminClient::plan_topic_patch`]. A broker that is down keeps its
+    /// entry in the `orderConf` of an ordered topic, because keys would otherwise move to other
+    /// queues.
     pub async fn apply_topic_changes(
         &self,
         changes: &[BrokerTopicConfigDiff],
     ) -> TopicChangeResultsByServer<String> {
-        let brokers = join_all(changes.iter().map(|change| async move {
-            let none = BTreeMap::new();
-            let before = change.before.as_ref().map_or(&none, |old| &old.attributes);
+        let broker_results = join_all(changes.iter().map(|change| async move {
+            let no_attributes = BTreeMap::new();
+            let before = change
+                .before
+                .as_ref()
+                .map_or(&no_attributes, |old| &old.attributes);
             let attributes = attribute_changes(before, &change.after.attributes);
             self.change_topic(&change.address, &change.after, attributes.as_deref())
                 .await
         }))
         .await;
+
         let mut ordered = Vec::new();
         for change in changes.iter().filter(|change| change.writes_order_conf) {
             ordered.push((change.address.as_str(), &change.after));
         }
-        self.finish_topic_change(brokers, &ordered, OrderConfUpdateMode::Merge)
+        self.finish_topic_change(broker_results, &ordered, OrderConfUpdateMode::Merge)
             .await
     }
 }

@@ -1,7 +1,8 @@
 //! What the offsets of a consumer group say over time: its rates, and whether it keeps up.
 //!
-//! "Consumed" always means that the offset is committed. Brokers count what they deliver, but a
-//! client fetches thousands of messages ahead, so that rate hides a slow consumer.
+//! "Consumed" always means that the offset is committed. Brokers count the messages that they
+//! deliver, but a client prefetches thousands of messages, so the delivery rate hides a slow
+//! consumer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,39 +11,39 @@ use protocol::body::{ConsumeStats, MessageQueue, TopicStatsTable};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
-/// Clients commit their offsets this often, so a sample may miss the work of this time.
+/// The interval at which clients commit their offsets. A sample may miss this much of their work.
 pub const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// Samples must span this time for a [`ConsumerPace`]. A consumer that keeps up may need two commit
-/// intervals for a message.
+/// The minimum time that samples must span to determine a [`ConsumerPace`]. Even a consumer that
+/// keeps up may need two commit intervals for a message.
 pub const MIN_PACE_WINDOW: Duration = Duration::from_secs(12);
-/// A sample that follows the previous one sooner is dropped.
+/// The minimum time between two samples. A sample that arrives sooner is dropped.
 const MIN_SAMPLE_SPACING_MS: i64 = 2_000;
-/// Rates are averages over this time, if the samples reach so far back.
+/// The window over which rates are averaged, if the samples reach back that far.
 const RATE_WINDOW_MS: i64 = 30_000;
-/// Older samples are forgotten, except the last but one.
+/// Samples older than this are dropped, but the two newest samples are always kept.
 const MAX_WINDOW_MS: i64 = 120_000;
-/// A group with less lag is never called slow or stalled.
+/// The minimum lag, in messages, at which a group is reported as slow or stalled.
 pub const MIN_LAG: i64 = 10;
 /// A group is failing if it retries this share of what it consumes, and at least [`MIN_RETRIES`].
 const FAILING_RETRY_RATIO: f64 = 0.1;
 const MIN_RETRIES: i64 = 3;
-/// A group is failing for this time after a dead letter.
+/// How long a group is reported as failing after its last dead letter.
 const RECENT_DEAD_LETTER_MS: i64 = 600_000;
 
 /// Whether a group keeps up with its producers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ConsumerPace {
-    /// The samples do not decide it yet.
+    /// There are not enough samples to decide yet.
     #[default]
     Unknown,
-    /// Its lag is small or short-lived.
+    /// The group's lag is small or short-lived.
     KeepingUp,
-    /// It is behind, and its lag shrinks.
+    /// The group lags behind, but its lag is shrinking.
     CatchingUp,
-    /// It is behind, and consumes less than its producers send.
+    /// The group lags behind, and consumes less than its producers send.
     Slow,
-    /// It is behind, and consumes nothing. Perhaps it has no member.
+    /// The group lags behind, and consumes nothing. It may have no members.
     Stalled,
 }
 
@@ -51,15 +52,15 @@ pub enum ConsumerPace {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConsumerGroupTrend {
-    /// Messages that arrive in its topics.
+    /// The rate at which messages arrive in the group's topics.
     pub produced_per_second: Option<f64>,
-    /// Messages of its topics whose offsets it commits.
+    /// The rate at which the group commits the offsets of messages.
     pub consumed_per_second: Option<f64>,
-    /// Failed messages that arrive in its retry topics.
+    /// The rate at which failed messages arrive in the group's retry topics.
     pub retried_per_second: Option<f64>,
-    /// Whether it keeps up.
+    /// Whether the group keeps up with its producers.
     pub pace: ConsumerPace,
-    /// Whether a considerable share of its messages is retried.
+    /// Whether a considerable share of the group's messages is retried.
     pub retries_often: bool,
 }
 
@@ -74,9 +75,9 @@ impl ConsumerGroupTrend {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DeadLetterSummary {
-    /// How many are stored.
+    /// The number of stored dead letters.
     pub count: i64,
-    /// When the newest was stored, in milliseconds since 1970.
+    /// When the newest dead letter was stored, in milliseconds since the epoch.
     pub newest_ms: Option<i64>,
 }
 
@@ -93,13 +94,14 @@ impl DeadLetterSummary {
         sum
     }
 
-    /// Whether one was added in the last ten minutes.
+    /// Whether a dead letter was added in the last ten minutes.
     pub fn is_recent(&self, now_ms: i64) -> bool {
         self.newest_ms
-            .is_some_and(|at| now_ms - at < RECENT_DEAD_LETTER_MS)
+            .is_some_and(|newest_ms| now_ms - newest_ms < RECENT_DEAD_LETTER_MS)
     }
 }
 
+/// The offsets of one queue at one point in time.
 #[derive(Clone, Copy, Debug)]
 struct QueueSample {
     at_ms: i64,
@@ -112,11 +114,11 @@ struct QueueSample {
 #[derive(Clone, Debug, Default)]
 pub struct ConsumerGroupHistory {
     queues: Vec<MessageQueue>,
-    /// The oldest first. Each has an entry for each of `queues`.
+    /// The samples, oldest first. Each sample has one entry for each element of `queues`.
     samples: VecDeque<Vec<QueueSample>>,
 }
 
-/// Sums over some queues, between two samples.
+/// How the offsets changed between two samples, summed over a set of queues.
 #[derive(Default)]
 struct OffsetChange {
     lag_before: i64,
@@ -127,7 +129,16 @@ struct OffsetChange {
     consumed_per_second: f64,
 }
 
-/// Brokers answer at different times, so this is the time that all queues span.
+impl OffsetChange {
+    /// Whether the backlog from the start of the window has not been cleared by its end. This
+    /// ignores a burst within the window, and the lag that builds up between two commits.
+    fn is_behind(&self) -> bool {
+        self.consumed < self.lag_before && self.lag_after >= MIN_LAG
+    }
+}
+
+/// Returns the time between two samples. Brokers respond at different times, so this is the
+/// shortest span of any queue.
 fn span_ms(before: &[QueueSample], after: &[QueueSample]) -> i64 {
     let spans = before.iter().zip(after).map(|(a, b)| b.at_ms - a.at_ms);
     spans.min().unwrap_or(0)
@@ -138,8 +149,9 @@ fn is_retry(queue: &MessageQueue) -> bool {
 }
 
 impl ConsumerGroupHistory {
-    /// Adds a sample: the statistics of **all** masters, each with the time of its response in
-    /// milliseconds. A change of the queues, or an offset that goes back, begins a new history.
+    /// Adds a sample, which consists of the statistics of **all** masters, each with the time of
+    /// its response in milliseconds. The history restarts if the set of queues has changed or an
+    /// offset has moved backwards.
     pub fn record<'a>(&mut self, reports: impl IntoIterator<Item = (i64, &'a ConsumeStats)>) {
         let mut rows = Vec::new();
         for (at_ms, stats) in reports {
@@ -155,6 +167,7 @@ impl ConsumerGroupHistory {
         }
         rows.sort_by_key(|(queue, _)| *queue);
         let (queues, sample): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+
         if !self.queues.iter().eq(queues.iter().copied()) {
             self.queues = queues.into_iter().cloned().collect();
             self.samples.clear();
@@ -168,38 +181,43 @@ impl ConsumerGroupHistory {
                 self.samples.clear();
             }
         }
+
         while self.samples.len() > 1 && span_ms(&self.samples[0], &sample) > MAX_WINDOW_MS {
             self.samples.pop_front();
         }
         self.samples.push_back(sample);
     }
 
-    /// The earlier samples with their distance from the last one, the nearest first.
+    /// Returns the earlier samples, newest first, each with its distance from the last sample in
+    /// milliseconds.
     fn windows(&self) -> impl Iterator<Item = (i64, &[QueueSample])> {
         let last = self.samples.back().map_or(&[][..], Vec::as_slice);
         let earlier = self.samples.iter().rev().skip(1);
         earlier.map(move |before| (span_ms(before, last), before.as_slice()))
     }
 
+    /// Returns the windows that are long enough to determine the pace, shortest first.
     fn pace_windows(&self) -> impl Iterator<Item = (i64, &[QueueSample])> {
         self.windows()
             .filter(|(ms, _)| Duration::from_millis(ms.unsigned_abs()) >= MIN_PACE_WINDOW)
     }
 
+    /// Sums up the offset changes from `before` to the last sample, over the queues that
+    /// `is_included` selects.
     fn change_since(
         &self,
         before: &[QueueSample],
-        counts: impl Fn(&MessageQueue, &QueueSample, &QueueSample) -> bool,
+        is_included: impl Fn(&MessageQueue, &QueueSample, &QueueSample) -> bool,
     ) -> OffsetChange {
         let mut sum = OffsetChange::default();
         let last = self.samples.back().into_iter().flatten();
-        for ((queue, a), b) in self.queues.iter().zip(before).zip(last) {
-            if counts(queue, a, b) {
-                let seconds = (b.at_ms - a.at_ms) as f64 / 1000.0;
-                let produced = b.end - a.end;
-                let consumed = b.committed - a.committed;
-                sum.lag_before += (a.end - a.committed).max(0);
-                sum.lag_after += (b.end - b.committed).max(0);
+        for ((queue, old), new) in self.queues.iter().zip(before).zip(last) {
+            if is_included(queue, old, new) {
+                let seconds = (new.at_ms - old.at_ms) as f64 / 1000.0;
+                let produced = new.end - old.end;
+                let consumed = new.committed - old.committed;
+                sum.lag_before += (old.end - old.committed).max(0);
+                sum.lag_after += (new.end - new.committed).max(0);
                 sum.produced += produced;
                 sum.consumed += consumed;
                 sum.produced_per_second += produced as f64 / seconds;
@@ -222,15 +240,16 @@ impl ConsumerGroupHistory {
         let Some((_, before)) = recent.last().or_else(|| self.windows().next()) else {
             return ConsumerGroupTrend::default();
         };
-        let fresh = self.change_since(before, |queue, _, _| !is_retry(queue));
+
+        let regular = self.change_since(before, |queue, _, _| !is_retry(queue));
         let retries = self.change_since(before, |queue, _, _| is_retry(queue));
         ConsumerGroupTrend {
-            produced_per_second: Some(fresh.produced_per_second),
-            consumed_per_second: Some(fresh.consumed_per_second),
+            produced_per_second: Some(regular.produced_per_second),
+            consumed_per_second: Some(regular.consumed_per_second),
             retried_per_second: Some(retries.produced_per_second),
             pace: self.pace(),
             retries_often: retries.produced >= MIN_RETRIES
-                && retries.produced as f64 >= FAILING_RETRY_RATIO * fresh.consumed as f64,
+                && retries.produced as f64 >= FAILING_RETRY_RATIO * regular.consumed as f64,
         }
     }
 
@@ -238,32 +257,16 @@ impl ConsumerGroupHistory {
         let Some((_, nearest)) = self.pace_windows().next() else {
             return ConsumerPace::Unknown;
         };
-        // What waited at the beginning of the window is not all consumed at its end. A burst
-        // within the window does not count, nor does the lag between two commits.
-        let is_behind = |change: &OffsetChange| {
-            change.consumed < change.lag_before && change.lag_after >= MIN_LAG
-        };
-        let all = self.change_since(nearest, |queue, _, _| !is_retry(queue));
-        if is_behind(&all) && all.consumed == 0 {
+
+        let overall = self.change_since(nearest, |queue, _, _| !is_retry(queue));
+        if overall.is_behind() && overall.consumed == 0 {
             return ConsumerPace::Stalled;
         }
-        // One unacknowledged message holds the offset of its queue, however fast the others are.
-        // If most of the traffic is in such queues, the consumer has not got to them yet.
-        let flowing = |before| {
-            let all = self.change_since(before, |queue, _, _| !is_retry(queue));
-            let moving = self.change_since(before, |queue, a, b| {
-                !is_retry(queue) && (b.committed > a.committed || b.delivered == a.delivered)
-            });
-            if 2 * moving.produced < all.produced {
-                all
-            } else {
-                moving
-            }
-        };
-        let latest = flowing(nearest);
-        if !is_behind(&latest) {
-            // A slow group also consumes what waited at the beginning of the window, if the
-            // window is long or the group has only just become slow.
+
+        let latest = self.flowing_change_since(nearest);
+        if !latest.is_behind() {
+            // A slow group also clears the initial backlog if the window is long, or if the group
+            // has only just become slow. A large and growing lag therefore leaves the pace open.
             let uncommitted = latest.produced_per_second * COMMIT_INTERVAL.as_secs_f64();
             let is_large = latest.lag_after > uncommitted as i64 + MIN_LAG;
             let has_grown = latest.lag_after > latest.lag_before + MIN_LAG;
@@ -273,21 +276,40 @@ impl ConsumerGroupHistory {
                 ConsumerPace::KeepingUp
             };
         }
-        if all.consumed_per_second > all.produced_per_second {
+
+        if overall.consumed_per_second > overall.produced_per_second {
             return ConsumerPace::CatchingUp;
         }
-        // The closer the two rates are, the longer the window in which the difference is more than
-        // a commit that is still to come.
+
+        // A pending commit can explain a small difference between the two rates. The closer they
+        // are, the longer the window must be to prove that the group is slow.
         let is_slow = self.pace_windows().any(|(ms, before)| {
-            let change = flowing(before);
+            let change = self.flowing_change_since(before);
             let committed_share = 1.0 - COMMIT_INTERVAL.as_secs_f64() * 1000.0 / ms as f64;
-            is_behind(&change)
+            change.is_behind()
                 && change.consumed_per_second < change.produced_per_second * committed_share
         });
         if is_slow && latest.consumed < latest.produced {
             ConsumerPace::Slow
         } else {
             ConsumerPace::Unknown
+        }
+    }
+
+    /// Sums up the offset changes since `before`, ignoring retries and queues whose offset is held.
+    ///
+    /// A single unacknowledged message holds back the offset of its queue, however fast the other
+    /// messages are consumed. But if most of the traffic is in such queues, the consumer has not
+    /// reached them yet, so they are included.
+    fn flowing_change_since(&self, before: &[QueueSample]) -> OffsetChange {
+        let overall = self.change_since(before, |queue, _, _| !is_retry(queue));
+        let moving = self.change_since(before, |queue, old, new| {
+            !is_retry(queue) && (new.committed > old.committed || new.delivered == old.delivered)
+        });
+        if 2 * moving.produced < overall.produced {
+            overall
+        } else {
+            moving
         }
     }
 }
@@ -316,7 +338,8 @@ mod tests {
         }
     }
 
-    /// The trend after each sample of three minutes. `at` gets the time in seconds.
+    /// Samples for three minutes, and returns the trend after each sample. `at` returns the
+    /// statistics for a time in seconds.
     fn trends(every: usize, at: impl Fn(i64) -> ConsumeStats) -> Vec<ConsumerGroupTrend> {
         let mut history = ConsumerGroupHistory::default();
         let sample = |second| {
@@ -406,7 +429,8 @@ mod tests {
 
     #[test]
     fn a_slow_consumer_that_works_on_one_queue_at_a_time_is_slow() {
-        // Batches of 32 from 16 queues, one after the other: 5 messages a second of 16.
+        // The consumer takes batches of 32 from 16 queues in turn, and handles 5 of the 16 messages
+        // that arrive each second.
         let at = |s: i64| {
             let queue = |id: i64| {
                 let done = 5 * s / 512 * 32 + (5 * s % 512 - 32 * id).clamp(0, 32);

@@ -1,4 +1,4 @@
-//! Requests for the users of 5.3 and their permissions.
+//! Requests that manage users and their permissions, as introduced in RocketMQ 5.3.
 
 use std::sync::Arc;
 
@@ -8,14 +8,14 @@ use remoting::signature::Credentials;
 
 use super::{AdminClient, AdminError, Result};
 
-/// What a broker says about a user.
+/// The result of checking a user's credentials with a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CredentialCheckOutcome {
-    /// Name and secret are right.
+    /// The name and the secret are correct.
     Known,
     /// Name or secret is wrong, or the user is disabled.
     Refused,
-    /// The broker serves everybody who comes from here, so its response proves nothing.
+    /// The broker accepts any credentials from this address, so its response proves nothing.
     Unchecked,
 }
 
@@ -25,7 +25,7 @@ fn user_request(request: i32, user: &UserInfo) -> RemotingCommand {
         .json_body(user)
 }
 
-/// Adds a field if it has a value: Java's brokers read an empty one as a name.
+/// Adds a field unless its value is empty, because Apache's brokers treat an empty value as a name.
 fn with_optional_field(request: RemotingCommand, name: &str, value: &str) -> RemotingCommand {
     match value {
         "" => request,
@@ -34,15 +34,16 @@ fn with_optional_field(request: RemotingCommand, name: &str, value: &str) -> Rem
 }
 
 impl AdminClient {
-    /// Whether a broker knows this user.
+    /// Checks a user's credentials with a broker. If the broker accepts them, a wrong secret is
+    /// also tried, to find out whether the broker checks credentials at all.
     pub async fn sign_in(&self, broker: &str, user: Credentials) -> Result<CredentialCheckOutcome> {
-        let wrong = Credentials {
+        let wrong_credentials = Credentials {
             secret_key: format!("{}-", user.secret_key),
             ..user.clone()
         };
         for (credentials, if_refused) in [
             (user, CredentialCheckOutcome::Refused),
-            (wrong, CredentialCheckOutcome::Known),
+            (wrong_credentials, CredentialCheckOutcome::Known),
         ] {
             let client = self.signed_as(Some(Arc::new(credentials)));
             if !client.is_accepted(broker).await? {
@@ -59,7 +60,7 @@ impl AdminClient {
             RemotingCommand::request(code::HEART_BEAT).json_body(&HeartbeatData::default());
         match self.call(broker, request).await {
             Ok(_) => Ok(true),
-            // Apache's 4.9 has the second code for all that its access control refuses.
+            // Apache's 4.9 responds with `SYSTEM_ERROR` to every request that its ACL denies.
             Err(AdminError::Refused {
                 code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
                 ..
@@ -95,11 +96,11 @@ impl AdminClient {
     /// The users with this text in their names.
     pub async fn users(&self, broker: &str, filter: &str) -> Result<Vec<UserInfo>> {
         let request = RemotingCommand::request(code::AUTH_LIST_USER);
-        let found = self.optional_json(broker, with_optional_field(request, "filter", filter));
-        Ok(found.await?.unwrap_or_default())
+        let response = self.optional_json(broker, with_optional_field(request, "filter", filter));
+        Ok(response.await?.unwrap_or_default())
     }
 
-    /// Creates a user as on another broker, or changes it to be the same. Permissions are not
+    /// Creates or updates a user on the broker `to` so that it equals `user`. Permissions are not
     /// copied.
     pub async fn copy_user(&self, to: &str, user: &UserInfo) -> Result<()> {
         if user.password.is_none() {
@@ -112,24 +113,25 @@ impl AdminClient {
         self.update_user(to, user).await
     }
 
-    /// Copies the users that a broker lacks from another one, with their permissions. Returns how
-    /// many were copied, and how many there are. Users whose password a restore could not decrypt
-    /// are left out.
+    /// Copies the users that the broker `to` lacks from the broker `from`, with their permissions.
+    /// Returns the number of copied users and the total number on `from`. Users whose password
+    /// could not be decrypted during a restore are skipped.
     pub async fn copy_missing_users(&self, from: &str, to: &str) -> Result<(usize, usize)> {
         let users = self.users(from, "").await?;
         let acls = self.acls(from, "", "").await?;
-        let there = self.users(to, "").await?;
-        let is_new = |name: &str| !there.iter().any(|user| user.username == name);
-        let mut copied = 0;
+        let existing_users = self.users(to, "").await?;
+        let is_new = |name: &str| !existing_users.iter().any(|user| user.username == name);
         let can_sign_in = |user: &UserInfo| user.password.as_deref() != Some("");
+
+        let mut copied = 0;
         for user in users
             .iter()
             .filter(|user| is_new(&user.username) && can_sign_in(user))
         {
             self.copy_user(to, user).await?;
             let subject = format!("User:{}", user.username);
-            let own = |acl: &&AclInfo| acl.subject.as_ref() == Some(&subject);
-            for acl in acls.iter().filter(own) {
+            let belongs_to_user = |acl: &&AclInfo| acl.subject.as_ref() == Some(&subject);
+            for acl in acls.iter().filter(belongs_to_user) {
                 self.grant(to, acl).await?;
             }
             copied += 1;
@@ -137,7 +139,7 @@ impl AdminClient {
         Ok((copied, users.len()))
     }
 
-    /// Gives a user permissions. One for the same resource is replaced.
+    /// Grants permissions to a user. An existing permission for the same resource is replaced.
     pub async fn grant(&self, broker: &str, acl: &AclInfo) -> Result<()> {
         let subject = acl.subject.clone().unwrap_or_default();
         let request = RemotingCommand::request(code::AUTH_CREATE_ACL)
@@ -146,7 +148,8 @@ impl AdminClient {
         self.call_unit(broker, request).await
     }
 
-    /// Deletes the permission for a resource, or all of the subject.
+    /// Deletes a subject's permission for one resource, or all its permissions if `resource` is
+    /// `None`.
     pub async fn revoke(&self, broker: &str, subject: &str, resource: Option<&str>) -> Result<()> {
         let request = RemotingCommand::request(code::AUTH_DELETE_ACL).with_ext("subject", subject);
         self.call_unit(
@@ -162,14 +165,14 @@ impl AdminClient {
         self.optional_json(broker, request).await
     }
 
-    /// The permissions with these texts in subject and resource.
+    /// Lists the permissions whose subject and resource contain these texts.
     pub async fn acls(&self, broker: &str, subject: &str, resource: &str) -> Result<Vec<AclInfo>> {
         let request = RemotingCommand::request(code::AUTH_LIST_ACL);
         let request = with_optional_field(request, "subjectFilter", subject);
-        let found = self.optional_json(
+        let response = self.optional_json(
             broker,
             with_optional_field(request, "resourceFilter", resource),
         );
-        Ok(found.await?.unwrap_or_default())
+        Ok(response.await?.unwrap_or_default())
     }
 }

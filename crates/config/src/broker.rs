@@ -1,6 +1,7 @@
 //! The keys of `broker.conf`, under upstream's names (`BrokerConfig`, `MessageStoreConfig`).
 //!
-//! [`BrokerConfig`] has the values as they were set: defaults < file < environment < flag.
+//! [`BrokerConfig`] holds the values as they were set. A command-line option overrides the
+//! environment, which overrides the file, which overrides the defaults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,10 +21,10 @@ const MAX_I32: i64 = i32::MAX as i64;
 /// The role of this broker in its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BrokerRole {
-    /// Accepts sends, and does not wait for its slaves.
+    /// Accepts messages, and does not wait for its slaves.
     #[default]
     AsyncMaster,
-    /// Accepts sends. An acknowledged message is on a slave, too.
+    /// Accepts messages, and acknowledges them only after a slave has them too.
     SyncMaster,
     /// Follows a master.
     Slave,
@@ -32,11 +33,10 @@ pub enum BrokerRole {
 /// Whether an acknowledged message is on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FlushDiskType {
-    /// A send is acknowledged when the message is in the page cache; a background thread flushes
-    /// it.
+    /// A message is acknowledged once it is in the page cache. A background thread flushes it.
     #[default]
     AsyncFlush,
-    /// A send is acknowledged when the message is flushed.
+    /// A message is acknowledged once it has been flushed to disk.
     SyncFlush,
 }
 
@@ -83,209 +83,210 @@ impl ConfigValue for FlushDiskType {
 keys! {
     BrokerConfig {}
 
-    AtStart important "brokerClusterName" broker_cluster_name: String = "DefaultCluster".to_owned(), "name of the cluster to which this broker belongs; also the name of a system topic";
-    AtStart important "brokerName" broker_name: String = default_broker_name(), "name of the broker group; a master and its slaves have the same";
-    AtStart important "brokerId" broker_id: i64 = 0 => -1..=i64::MAX, "0 for the master of a group, 1 or higher for slaves; with enableControllerMode the id of a new member, which the controller chooses if this is 0 or -1";
-    AtStart important "brokerRole" broker_role: BrokerRole = BrokerRole::AsyncMaster, "ASYNC_MASTER, SYNC_MASTER or SLAVE";
-    Privileged important "namesrvAddr" namesrv_addr: String = String::new(), "name servers, `host:port` separated by `;`; names are resolved regularly, and every address is used";
-    Privileged important "brokerIP1" broker_ip1: String = String::new(), "address or name for clients; message ids contain the address; empty: advertisedHost, else the first suitable local address";
-    Privileged important "brokerIP2" broker_ip2: String = String::new(), "address or name for slaves, for replication and for all other requests to their master; empty: brokerIP1";
-    AtStart "advertisedHost" advertised_host: String = String::new(), "a name that is resolved once at the start; its address becomes brokerIP1 (RocketCluster's own key)";
-    Privileged important "listenPort" listen_port: u16 = 10911, "main port; the VIP channel port, which serves everything but pulls, is two below it; 0: any free port, without a VIP channel port; a change by request is only registered, and the broker listens where it did until it restarts";
-    AtStart "haListenPort" ha_listen_port: u16 = 0, "port for replication to slaves; 0: listenPort + 1, or any free port if listenPort is 0";
-    AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "local address to listen on; 0.0.0.0: every address, IPv6 included";
-    AtStart "grpcServerPort" grpc_server_port: u16 = 0, "port for 5.x clients that speak gRPC, 8081 with upstream's proxy; 0: none; with Apache's name servers it must have the same distance from listenPort on every broker, see docs/grpc.md";
-    AtStart "enableTopicMessageTypeCheck" enable_topic_message_type_check: bool = true, "gRPC clients may send to a topic only messages of its `message.type`";
-    AtStart "externalListeners" external_listeners: ExternalListeners = ExternalListeners::default(), "more ports, for clients that cannot reach the brokers' own addresses or need another TLS mode: `name=public,port=20911,grpcPort=20912,tls=enforcing;…`, see docs/grpc.md (RocketCluster's own key)";
-    AtStart "useEndpointPortFromRequest" use_endpoint_port_from_request: bool = false, "for a single broker behind a published port: gRPC clients are told the host and port that they were given, instead of brokerIP1 and grpcServerPort";
-    AtStart "httpPort" http_port: u16 = 10913, "port of /livez, /readyz, /startupz and /metrics; 0: none; the default port is released if another server needs it (RocketCluster's own key)";
-    AtStart "backupSidecarPort" backup_sidecar_port: u16 = 0, "HTTP port of the backup sidecar on this host, which the console and rocketctl health ask; 0: none (RocketCluster's own key)";
-    Dynamic "metricsOtelCardinalityLimit" metrics_otel_cardinality_limit: i32 = 50_000 => 1..=1_000_000, "most series of one metric in /metrics; the metric rocketmq_broker_series_left_out counts the others";
-    AtStart "tlsConfigFile" tls_config_file: String = String::new(), "file with the settings of TLS under upstream's names (tls.server.mode and others); empty: /etc/rocketmq/tls.properties if it exists (RocketCluster's own key)";
-    AtStart "useTLS" use_tls: bool = false, "use TLS for connections to name servers and other brokers, like tls.enable=true";
-    AtStart "proxyProtocolTrustedAddresses" proxy_protocol_trusted_addresses: String = String::new(), "addresses and networks of load balancers, separated by `,`; only their PROXY protocol headers count as the client's address (RocketCluster's own key)";
-    Dynamic important "brokerPermission" broker_permission: i32 = 6 => 0..=6, "permission for the whole broker: 2 write + 4 read; after a change the broker registers again";
+    AtStart important "brokerClusterName" broker_cluster_name: String = "DefaultCluster".to_owned(), "The name of the cluster that this broker belongs to. A system topic has the same name.";
+    AtStart important "brokerName" broker_name: String = default_broker_name(), "The name of the broker group. A master and its slaves use the same name.";
+    AtStart important "brokerId" broker_id: i64 = 0 => -1..=i64::MAX, "The id of this broker in its group: 0 for the master, and 1 or higher for a slave. With `enableControllerMode`, this is the id that a new member takes, and 0 or -1 lets the controller choose one.";
+    AtStart important "brokerRole" broker_role: BrokerRole = BrokerRole::AsyncMaster, "The role of this broker in its group. An ASYNC_MASTER acknowledges messages without waiting for its slaves, a SYNC_MASTER waits until a slave has them, and a SLAVE replicates its master.";
+    Privileged important "namesrvAddr" namesrv_addr: String = String::new(), "The name servers, as `host:port` entries separated by `;`. Host names are resolved periodically, and all of their addresses are used.";
+    Privileged important "brokerIP1" broker_ip1: String = String::new(), "The IP address or host name that clients connect to. Message ids contain this address. If it is empty, the broker uses `advertisedHost`, or else the first suitable local address.";
+    Privileged important "brokerIP2" broker_ip2: String = String::new(), "The IP address or host name that slaves use for replication and for all other requests to their master. If it is empty, `brokerIP1` is used.";
+    AtStart "advertisedHost" advertised_host: String = String::new(), "A host name that is resolved once at startup. Its address becomes `brokerIP1`. (RocketCluster's own key.)";
+    Privileged important "listenPort" listen_port: u16 = 10911, "The main port. The VIP channel port, which serves every request except pulls, is two below it. With 0, the broker picks any free port and has no VIP channel port. A change at runtime affects only the port that is registered with the name servers: the broker keeps listening on the old port until it restarts.";
+    AtStart "haListenPort" ha_listen_port: u16 = 0, "The port that slaves connect to for replication. With 0, the broker uses `listenPort` + 1, or any free port if `listenPort` is 0.";
+    AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "The local address to listen on. 0.0.0.0 means all addresses, including IPv6.";
+    AtStart "grpcServerPort" grpc_server_port: u16 = 0, "The port for 5.x gRPC clients, or 0 for none. Apache's proxy uses 8081. If you run Apache's name servers, the difference between this port and `listenPort` must be the same on every broker. See docs/grpc.md.";
+    AtStart "enableTopicMessageTypeCheck" enable_topic_message_type_check: bool = true, "Rejects a message from a gRPC client if its type does not match the topic's `message.type`.";
+    AtStart "externalListeners" external_listeners: ExternalListeners = ExternalListeners::default(), "Additional ports for clients that cannot reach the brokers' own addresses, or that need a different TLS mode. The format is `name=public,port=20911,grpcPort=20912,tls=enforcing;…`. See docs/grpc.md. (RocketCluster's own key.)";
+    AtStart "useEndpointPortFromRequest" use_endpoint_port_from_request: bool = false, "Directs gRPC clients to the host and port that they were configured with, instead of `brokerIP1` and `grpcServerPort`. Use this for a single broker behind a published port.";
+    AtStart "httpPort" http_port: u16 = 10913, "The port of /livez, /readyz, /startupz and /metrics, or 0 for none. If you keep the default, the broker releases the port when another server needs it. (RocketCluster's own key.)";
+    AtStart "backupSidecarPort" backup_sidecar_port: u16 = 0, "The HTTP port of the backup sidecar on this host, or 0 if there is no sidecar. The console and `rocketctl health` query this port. (RocketCluster's own key.)";
+    Dynamic "metricsOtelCardinalityLimit" metrics_otel_cardinality_limit: i32 = 50_000 => 1..=1_000_000, "The maximum number of series per metric in /metrics. The metric `rocketmq_broker_series_left_out` counts the series that are omitted.";
+    AtStart "tlsConfigFile" tls_config_file: String = String::new(), "The file with the TLS settings, which have Apache RocketMQ's names, such as `tls.server.mode`. If it is empty, the broker uses /etc/rocketmq/tls.properties if that file exists. (RocketCluster's own key.)";
+    AtStart "useTLS" use_tls: bool = false, "Uses TLS for connections to name servers and other brokers, like `tls.enable=true`.";
+    AtStart "proxyProtocolTrustedAddresses" proxy_protocol_trusted_addresses: String = String::new(), "The addresses and networks of your load balancers, separated by commas. The broker takes a client's address from a PROXY protocol header only if one of them sent the header. (RocketCluster's own key.)";
+    Dynamic important "brokerPermission" broker_permission: i32 = 6 => 0..=6, "The permission for the whole broker: 2 allows writing, 4 allows reading, and 6 allows both. After a change, the broker registers with the name servers again.";
 
-    Dynamic "registerNameServerPeriod" register_name_server_period: i32 = 30_000 => 1..=MAX_I32, "ms between two registrations, 10000 to 60000";
-    Dynamic "registerBrokerTimeoutMills" register_broker_timeout_mills: i32 = 6_000 => 1..=MAX_I32, "ms to wait for the response to a registration";
-    Dynamic "forceRegister" force_register: bool = true, "send all topics in each registration; false: first ask whether the name server has this version (322)";
-    AtStart "namesrvResolveIntervalMs" namesrv_resolve_interval_ms: i32 = 2_000 => 100..=600_000, "ms between two look-ups of the names in namesrvAddr (RocketCluster's own key)";
+    Dynamic "registerNameServerPeriod" register_name_server_period: i32 = 30_000 => 1..=MAX_I32, unit: "milliseconds", "The interval between registrations with the name servers, in milliseconds. The effective interval is never below 10000 or above 60000.";
+    Dynamic "registerBrokerTimeoutMills" register_broker_timeout_mills: i32 = 6_000 => 1..=MAX_I32, unit: "milliseconds", "How long the broker waits for the response to a registration, in milliseconds.";
+    Dynamic "forceRegister" force_register: bool = true, "Sends all topics in every registration. If false, the broker first asks whether the name server already has the current version (request code 322).";
+    AtStart "namesrvResolveIntervalMs" namesrv_resolve_interval_ms: i32 = 2_000 => 100..=600_000, unit: "milliseconds", "The interval between DNS lookups of the host names in `namesrvAddr`, in milliseconds. (RocketCluster's own key.)";
 
-    Dynamic important "defaultTopicQueueNums" default_topic_queue_nums: i32 = 8 => 1..=MAX_QUEUES_PER_TOPIC, "queues of the template topic TBW102, and so the most queues of a topic that a send creates";
-    Dynamic important "autoCreateTopicEnable" auto_create_topic_enable: bool = true, "a send to an unknown topic creates it";
-    Dynamic "lostBrokerGroups" lost_broker_groups: String = String::new(), "broker names, separated by `;`, that will not come back: their message groups and lite topics go to the other groups (RocketCluster's own key)";
-    Dynamic "autoCreateTopicOnAllMasters" auto_create_topic_on_all_masters: bool = true, "a topic that a send creates is created on every master of the cluster (RocketCluster's own key)";
-    Dynamic important "autoCreateSubscriptionGroup" auto_create_subscription_group: bool = true, "the first heartbeat of a consumer creates its group";
-    AtStart "enableNamespaceV2" enable_namespace_v2: bool = false, "each namespace of clients (`namespaceV2`, or that of gRPC) has its own topics and groups, named `namespace%name`; set it on the name servers, too (RocketCluster's own key)";
-    AtStart "clusterTopicEnable" cluster_topic_enable: bool = true, "allow clients to use the topic with the name of the cluster";
-    AtStart "brokerTopicEnable" broker_topic_enable: bool = true, "allow clients to use the topic with the name of the broker";
-    AtStart important "traceTopicEnable" trace_topic_enable: bool = false, "create the topic for message traces, and write those of gRPC clients";
-    AtStart "msgTraceTopicName" msg_trace_topic_name: String = "RMQ_SYS_TRACE_TOPIC".to_owned(), "name of the topic for message traces";
-    Dynamic "validateSystemTopicWhenUpdateTopic" validate_system_topic_when_update_topic: bool = true, "refuse to create or change system topics";
-    Dynamic "notifyConsumerIdsChangedEnable" notify_consumer_ids_changed_enable: bool = true, "notify consumers at once when their group changes";
+    Dynamic important "defaultTopicQueueNums" default_topic_queue_nums: i32 = 8 => 1..=MAX_QUEUES_PER_TOPIC, unit: "queues", "The number of queues of the template topic TBW102. This is also the maximum number of queues of an automatically created topic.";
+    Dynamic important "autoCreateTopicEnable" auto_create_topic_enable: bool = true, "Creates a topic automatically when a producer first sends a message to it.";
+    Dynamic "lostBrokerGroups" lost_broker_groups: String = String::new(), "The names of broker groups that are permanently lost, separated by `;`. Their message groups and lite topics are reassigned to the other broker groups. (RocketCluster's own key.)";
+    Dynamic "autoCreateTopicOnAllMasters" auto_create_topic_on_all_masters: bool = true, "Creates an automatically created topic on every master of the cluster. (RocketCluster's own key.)";
+    Dynamic important "autoCreateSubscriptionGroup" auto_create_subscription_group: bool = true, "Creates a consumer group automatically when one of its consumers sends its first heartbeat.";
+    AtStart "enableNamespaceV2" enable_namespace_v2: bool = false, "Gives each client namespace (`namespaceV2`, or the namespace of a gRPC client) its own topics and groups, which are named `namespace%name`. Set this on the name servers too. (RocketCluster's own key.)";
+    AtStart "clusterTopicEnable" cluster_topic_enable: bool = true, "Allows clients to use the topic that is named after the cluster.";
+    AtStart "brokerTopicEnable" broker_topic_enable: bool = true, "Allows clients to use the topic that is named after the broker.";
+    AtStart important "traceTopicEnable" trace_topic_enable: bool = false, "Creates the topic for message traces, and writes the traces of gRPC clients to it.";
+    AtStart "msgTraceTopicName" msg_trace_topic_name: String = "RMQ_SYS_TRACE_TOPIC".to_owned(), "The name of the topic for message traces.";
+    Dynamic "validateSystemTopicWhenUpdateTopic" validate_system_topic_when_update_topic: bool = true, "Rejects requests to create or change system topics.";
+    Dynamic "notifyConsumerIdsChangedEnable" notify_consumer_ids_changed_enable: bool = true, "Notifies consumers immediately when the members of their group change.";
 
-    AtStart important "storePathRootDir" store_path_root_dir: String = default_store_path(std::env::var("HOME").ok()), "directory of the store; only one process can use it at a time";
-    AtStart important "storePathCommitLog" store_path_commit_log: String = String::new(), "directory of the log; empty: commitlog in storePathRootDir";
-    AtStart "mappedFileSizeCommitLog" mapped_file_size_commit_log: i64 = 1_073_741_824 => 65_536..=MAX_I32, "size of a log file in bytes; used only for an empty store, else existing files decide";
-    AtStart "mappedFileSizeConsumeQueue" mapped_file_size_consume_queue: i64 = 6_000_000 => 20..=MAX_I32, "size of a queue file in bytes, rounded up to a multiple of 20; used only for an empty store";
-    AtStart important "flushDiskType" flush_disk_type: FlushDiskType = FlushDiskType::AsyncFlush, "SYNC_FLUSH: a send is acknowledged when the message is on disk; ASYNC_FLUSH: when it is in the page cache";
-    AtStart "flushIntervalCommitLog" flush_interval_commit_log: i32 = 500 => 1..=MAX_I32, "ms between two background flushes of the log";
-    AtStart "flushCommitLogLeastPages" flush_commit_log_least_pages: i32 = 4 => 0..=MAX_I32, "a background flush waits until this many 4 KiB pages are written";
-    AtStart "flushCommitLogThoroughInterval" flush_commit_log_thorough_interval: i32 = 10_000 => 0..=MAX_I32, "ms after which the log is flushed, however few pages are written";
-    Dynamic "syncFlushTimeout" sync_flush_timeout: i32 = 5_000 => 1..=MAX_I32, "ms that a send waits for its flush; then it is answered FLUSH_DISK_TIMEOUT";
-    Dynamic important "maxMessageSize" max_message_size: i32 = 4_194_304 => 1024..=MAX_FRAME_BYTES as i64 - 65_536, "largest message body in bytes";
-    Dynamic important "fileReservedTime" file_reserved_time: i32 = 72 => 1..=MAX_I32, "hours that log files are kept";
-    Dynamic important "deleteWhen" delete_when: String = "04".to_owned(), "hours of the day at which expired files are deleted, separated by `;`";
-    Dynamic "diskMaxUsedSpaceRatio" disk_max_used_space_ratio: i32 = 75 => 10..=95, "percent of disk use at which expired files are deleted at any hour, 10 to 95";
-    Dynamic "diskSpaceWarningLevelRatio" disk_space_warning_level_ratio: i32 = 90 => 35..=90, "percent of disk use at which sends are refused, 35 to 90";
-    Dynamic "diskSpaceCleanForciblyRatio" disk_space_clean_forcibly_ratio: i32 = 85 => 30..=85, "percent of disk use at which the oldest files are deleted though not expired, 30 to 85";
-    Dynamic "cleanFileForciblyEnable" clean_file_forcibly_enable: bool = true, "allow the deletion of files that are not expired when the disk is full";
-    AtStart "cleanResourceInterval" clean_resource_interval: i32 = 10_000 => 1..=MAX_I32, "ms between two searches for files to delete";
-    AtStart "deleteFileBatchMax" delete_file_batch_max: i32 = 10 => 1..=MAX_I32, "most log files that are deleted at once";
-    AtStart "messageIndexEnable" message_index_enable: bool = true, "index messages by key";
-    AtStart "maxHashSlotNum" max_hash_slot_num: i32 = 5_000_000 => 1..=MAX_I32 / 4, "hash slots of an index file";
-    AtStart "maxIndexNum" max_index_num: i32 = 20_000_000 => 2..=MAX_I32 / 20, "entries of an index file";
-    Dynamic "maxMsgsNumBatch" max_msgs_num_batch: i32 = 64 => 0..=MAX_I32, "most messages in the response to a query";
-    Dynamic "defaultQueryMaxNum" default_query_max_num: i32 = 32 => 0..=MAX_I32, "most messages in the response to a query by unique key";
-    Dynamic "maxTransferBytesOnMessageInMemory" max_transfer_bytes_on_message_in_memory: i32 = 262_144 => 0..=MAX_I32, "most bytes in the response to a pull, for messages in memory";
-    Dynamic "maxTransferCountOnMessageInMemory" max_transfer_count_on_message_in_memory: i32 = 32 => 0..=MAX_I32, "most messages in the response to a pull, for messages in memory";
-    Dynamic "maxTransferBytesOnMessageInDisk" max_transfer_bytes_on_message_in_disk: i32 = 65_536 => 0..=MAX_I32, "most bytes in the response to a pull, for messages on disk";
-    Dynamic "maxTransferCountOnMessageInDisk" max_transfer_count_on_message_in_disk: i32 = 8 => 0..=MAX_I32, "most messages in the response to a pull, for messages on disk";
-    Dynamic "accessMessageInMemoryMaxRatio" access_message_in_memory_max_ratio: i32 = 40 => 0..=100, "a consumer counts as slow if it is more than this percentage of the machine's memory behind the end of the log";
-    Dynamic "coldDataFlowControlEnable" cold_data_flow_control_enable: bool = false, "slow down consumer groups that read much from the old part of the log, which accessMessageInMemoryMaxRatio divides from the new one";
-    Dynamic "cgColdReadThreshold" cg_cold_read_threshold: i64 = 3_145_728 => 0..=i64::MAX, "with coldDataFlowControlEnable: bytes that a group may read there in 5 s; request 2001 sets another limit for a group until the next start";
-    Dynamic "globalColdReadThreshold" global_cold_read_threshold: i64 = 104_857_600 => 0..=i64::MAX, "with coldDataFlowControlEnable: the same for all groups together";
-    Dynamic "dataReadAheadEnable" data_read_ahead_enable: bool = true, "let the system read ahead in log files; request 2004 changes it, too";
-    AtStart "tailRingBytes" tail_ring_bytes: i64 = 33_554_432 => 1 << 20..=1 << 34, "size in bytes of the memory for the newest messages (RocketCluster's own key)";
-    AtStart "messageDelayLevel" message_delay_level: String = "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h".to_owned(), "delays of the levels, beginning with level 1; units s, m, h, d";
-    AtStart "timerWheelEnable" timer_wheel_enable: bool = true, "deliver messages at any time that a 5.x client asks for; if false, such messages are refused, and those that already wait are kept";
-    AtStart "timerPrecisionMs" timer_precision_ms: i32 = 1_000 => 100..=1_000, "these messages are delivered at the next full 100, 200, 500 or 1000 ms; other values are rounded down";
-    AtStart "timerRocksDBEnable" timer_rocksdb_enable: bool = false, "Apache's broker has kept these messages in RocksDB, which is not read: the log and the key index then say which ones are delivered; see docs/migration.md";
-    Dynamic "timerMaxDelaySec" timer_max_delay_sec: i32 = 259_200 => 0..=MAX_I32, "longest delay of these messages in seconds";
-    Dynamic "recallMessageEnable" recall_message_enable: bool = false, "producers may recall these messages until they are due";
-    AtStart "timerRollWindowSlot" timer_roll_window_slot: i32 = 172_800 => 2..=604_740, "used only in the files for Apache's broker: its timer wheel holds no message that is due later than this many slots";
-    AtStart "mappedFileSizeTimerLog" mapped_file_size_timer_log: i32 = 104_857_600 => 1_040..=MAX_I32, "used only in the files for Apache's broker: size of a timer log file in bytes";
+    AtStart important "storePathRootDir" store_path_root_dir: String = default_store_path(std::env::var("HOME").ok()), "The directory of the store. Only one process can use it at a time.";
+    AtStart important "storePathCommitLog" store_path_commit_log: String = String::new(), "The directory of the CommitLog. If it is empty, the broker uses `commitlog` in `storePathRootDir`.";
+    AtStart "mappedFileSizeCommitLog" mapped_file_size_commit_log: i64 = 1_073_741_824 => 65_536..=MAX_I32, unit: "bytes", "The size of a CommitLog file, in bytes. It applies only to an empty store. An existing store keeps the size of its files.";
+    AtStart "mappedFileSizeConsumeQueue" mapped_file_size_consume_queue: i64 = 6_000_000 => 20..=MAX_I32, unit: "bytes", "The size of a ConsumeQueue file, in bytes, rounded up to a multiple of 20. It applies only to an empty store.";
+    AtStart important "flushDiskType" flush_disk_type: FlushDiskType = FlushDiskType::AsyncFlush, "When a message is acknowledged. With SYNC_FLUSH, the broker waits until the message is on disk. With ASYNC_FLUSH, it waits only until the message is in the page cache.";
+    AtStart "flushIntervalCommitLog" flush_interval_commit_log: i32 = 500 => 1..=MAX_I32, unit: "milliseconds", "The interval between background flushes of the CommitLog, in milliseconds.";
+    AtStart "flushCommitLogLeastPages" flush_commit_log_least_pages: i32 = 4 => 0..=MAX_I32, unit: "pages", "The number of 4 KiB pages that must have been written before a background flush takes place.";
+    AtStart "flushCommitLogThoroughInterval" flush_commit_log_thorough_interval: i32 = 10_000 => 0..=MAX_I32, unit: "milliseconds", "The time after which the CommitLog is flushed even if fewer than `flushCommitLogLeastPages` pages have been written, in milliseconds.";
+    Dynamic "syncFlushTimeout" sync_flush_timeout: i32 = 5_000 => 1..=MAX_I32, unit: "milliseconds", "How long a send request waits for its flush, in milliseconds. After that, the broker responds with FLUSH_DISK_TIMEOUT.";
+    Dynamic important "maxMessageSize" max_message_size: i32 = 4_194_304 => 1024..=MAX_FRAME_BYTES as i64 - 65_536, unit: "bytes", "The maximum size of a message body, in bytes.";
+    Dynamic important "fileReservedTime" file_reserved_time: i32 = 72 => 1..=MAX_I32, unit: "hours", "How long CommitLog files are kept, in hours. For example, 168 keeps messages for a week.";
+    Dynamic important "deleteWhen" delete_when: String = "04".to_owned(), "The hours of the day during which expired files are deleted, separated by `;`, such as `04;16`.";
+    Dynamic "diskMaxUsedSpaceRatio" disk_max_used_space_ratio: i32 = 75 => 10..=95, "The disk usage, in percent, at which expired files are deleted without waiting for `deleteWhen`.";
+    Dynamic "diskSpaceWarningLevelRatio" disk_space_warning_level_ratio: i32 = 90 => 35..=90, "The disk usage, in percent, at which new messages are rejected.";
+    Dynamic "diskSpaceCleanForciblyRatio" disk_space_clean_forcibly_ratio: i32 = 85 => 30..=85, "The disk usage, in percent, at which the oldest files are deleted even though they have not expired.";
+    Dynamic "cleanFileForciblyEnable" clean_file_forcibly_enable: bool = true, "Allows the broker to delete files that have not expired when the disk usage reaches `diskSpaceCleanForciblyRatio`.";
+    AtStart "cleanResourceInterval" clean_resource_interval: i32 = 10_000 => 1..=MAX_I32, unit: "milliseconds", "The interval between checks for files to delete, in milliseconds.";
+    AtStart "deleteFileBatchMax" delete_file_batch_max: i32 = 10 => 1..=MAX_I32, unit: "files", "The maximum number of CommitLog files that are deleted at a time.";
+    AtStart "messageIndexEnable" message_index_enable: bool = true, "Indexes messages by key, so that they can be queried.";
+    AtStart "maxHashSlotNum" max_hash_slot_num: i32 = 5_000_000 => 1..=MAX_I32 / 4, "The number of hash slots in an index file.";
+    AtStart "maxIndexNum" max_index_num: i32 = 20_000_000 => 2..=MAX_I32 / 20, "The number of entries in an index file.";
+    Dynamic "maxMsgsNumBatch" max_msgs_num_batch: i32 = 64 => 0..=MAX_I32, unit: "messages", "The maximum number of messages that a query returns.";
+    Dynamic "defaultQueryMaxNum" default_query_max_num: i32 = 32 => 0..=MAX_I32, unit: "messages", "The maximum number of messages that a query by unique key returns.";
+    Dynamic "maxTransferBytesOnMessageInMemory" max_transfer_bytes_on_message_in_memory: i32 = 262_144 => 0..=MAX_I32, unit: "bytes", "The maximum number of bytes that a pull returns when the messages are in memory.";
+    Dynamic "maxTransferCountOnMessageInMemory" max_transfer_count_on_message_in_memory: i32 = 32 => 0..=MAX_I32, unit: "messages", "The maximum number of messages that a pull returns when the messages are in memory.";
+    Dynamic "maxTransferBytesOnMessageInDisk" max_transfer_bytes_on_message_in_disk: i32 = 65_536 => 0..=MAX_I32, unit: "bytes", "The maximum number of bytes that a pull returns when the messages are on disk.";
+    Dynamic "maxTransferCountOnMessageInDisk" max_transfer_count_on_message_in_disk: i32 = 8 => 0..=MAX_I32, unit: "messages", "The maximum number of messages that a pull returns when the messages are on disk.";
+    Dynamic "accessMessageInMemoryMaxRatio" access_message_in_memory_max_ratio: i32 = 40 => 0..=100, "How far a consumer may lag behind the end of the CommitLog before it is considered slow, as a percentage of the broker's memory limit. If there is no limit, or the machine has less memory than the limit, the machine's memory is used instead.";
+    Dynamic "coldDataFlowControlEnable" cold_data_flow_control_enable: bool = false, "Throttles consumer groups that read a lot of cold data. Data is cold if it is further from the end of the CommitLog than `accessMessageInMemoryMaxRatio` allows.";
+    Dynamic "cgColdReadThreshold" cg_cold_read_threshold: i64 = 3_145_728 => 0..=i64::MAX, unit: "bytes", "With `coldDataFlowControlEnable`, the number of bytes of cold data that one consumer group may read in 5 seconds. Request code 2001 sets a different limit for a group until the broker restarts.";
+    Dynamic "globalColdReadThreshold" global_cold_read_threshold: i64 = 104_857_600 => 0..=i64::MAX, unit: "bytes", "With `coldDataFlowControlEnable`, the number of bytes of cold data that all consumer groups together may read in 5 seconds.";
+    Dynamic "dataReadAheadEnable" data_read_ahead_enable: bool = true, "Lets the operating system read ahead in CommitLog files. Request code 2004 also changes this setting.";
+    AtStart "tailRingBytes" tail_ring_bytes: i64 = 33_554_432 => 1 << 20..=1 << 34, unit: "bytes", "The size of the in-memory buffer for the newest messages, in bytes. (RocketCluster's own key.)";
+    AtStart "messageDelayLevel" message_delay_level: String = "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h".to_owned(), "The delay of each delay level, beginning with level 1 and separated by spaces. The units are `s`, `m`, `h` and `d`.";
+    AtStart "timerWheelEnable" timer_wheel_enable: bool = true, "Enables timer messages, which are delivered at any time that a 5.x client asks for. If false, new timer messages are rejected, and those that are already waiting are kept.";
+    AtStart "timerPrecisionMs" timer_precision_ms: i32 = 1_000 => 100..=1_000, unit: "milliseconds", "The precision of timer messages: 100, 200, 500 or 1000 milliseconds. A message is delivered at the next multiple of the precision. Other values are rounded down.";
+    AtStart "timerRocksDBEnable" timer_rocksdb_enable: bool = false, "Set this if Apache's broker kept its timer messages in RocksDB. This broker does not read RocksDB, so it then uses the CommitLog and the key index to find out which timer messages have been delivered. See docs/migration.md.";
+    Dynamic "timerMaxDelaySec" timer_max_delay_sec: i32 = 259_200 => 0..=MAX_I32, unit: "seconds", "The maximum delay of a timer message, in seconds.";
+    Dynamic "recallMessageEnable" recall_message_enable: bool = false, "Allows producers to recall a timer message until it is due.";
+    AtStart "timerRollWindowSlot" timer_roll_window_slot: i32 = 172_800 => 2..=604_740, unit: "slots", "How many slots ahead a message in Apache's timer wheel can be due. It affects only the timer files that are written for Apache's broker.";
+    AtStart "mappedFileSizeTimerLog" mapped_file_size_timer_log: i32 = 104_857_600 => 1_040..=MAX_I32, unit: "bytes", "The size of a timer log file, in bytes. It affects only the timer files that are written for Apache's broker.";
 
-    AtStart "haMasterAddress" ha_master_address: String = String::new(), "`host:haListenPort` of a slave's master; empty: the name servers provide it";
-    Dynamic "haSendHeartbeatInterval" ha_send_heartbeat_interval: i32 = 5_000 => 1..=MAX_I32, "ms without data after which both sides of a replication connection send a heartbeat";
-    Dynamic "haHousekeepingInterval" ha_housekeeping_interval: i32 = 20_000 => 1..=MAX_I32, "ms without data after which both sides close a replication connection";
-    Dynamic "haTransferBatchSize" ha_transfer_batch_size: i32 = 32_768 => 1024..=MAX_HA_CHUNK as i64, "most bytes of the log in one chunk to a slave";
-    Dynamic "haMaxGapNotInSync" ha_max_gap_not_in_sync: i64 = 268_435_456 => 1..=1 << 50, "a slave that is more bytes behind than this is not in sync, and no send waits for it (4.9: haSlaveFallbehindMax)";
-    Dynamic "haCatchUpBytesPerSecond" ha_catch_up_bytes_per_second: i64 = 67_108_864 => 0..=1 << 50, "bytes per second that a master reads from disk for all slaves that are not in sync, and at least twice the growth of the log; 0: no limit (RocketCluster's own key)";
-    AtStart "haSlaveAckAfterFlush" ha_slave_ack_after_flush: bool = false, "a slave acknowledges messages only when they are on its disk, so that they survive a power cut of all machines (RocketCluster's own key)";
-    Dynamic "haReadyMaxLagBytes" ha_ready_max_lag_bytes: i64 = 8_388_608 => 0..=1 << 50, "a slave is ready if it is at most this many bytes behind its master (RocketCluster's own key)";
-    Dynamic "slaveTimeout" slave_timeout: i32 = 3_000 => 1..=MAX_I32, "ms that a send waits for slaves; then it is answered FLUSH_SLAVE_TIMEOUT";
-    Dynamic "inSyncReplicas" in_sync_replicas: i32 = 1 => 1..=64, "copies for which a SYNC_MASTER waits, including its own; it always waits for at least one slave";
-    Dynamic "minInSyncReplicas" min_in_sync_replicas: i32 = 1 => 1..=64, "copies that must be in sync, else a SYNC_MASTER answers SLAVE_NOT_AVAILABLE; also the lower limit for enableAutoInSyncReplicas";
-    Dynamic "allAckInSyncStateSet" all_ack_in_sync_state_set: bool = false, "a SYNC_MASTER waits for every slave that is in sync";
-    Dynamic "enableAutoInSyncReplicas" enable_auto_in_sync_replicas: bool = false, "a SYNC_MASTER waits only for as many copies as are in sync, but at least for minInSyncReplicas";
-    AtStart "electionTimeoutMs" election_timeout_ms: i32 = 2_000 => MIN_ELECTION_TIMEOUT_MS..=MAX_ELECTION_TIMEOUT_MS, "in a dledger group and in controller mode: ms for which a master may be silent before another one is elected, and for which requests wait for a master; leases and the limits of a handover follow from it. Keep the timeouts of clients above it (RocketCluster's own key)";
-    AtStart "masterCatchUpTimeoutMs" master_catch_up_timeout_ms: i32 = 30_000 => 1..=MAX_I32, "after a power cut a SYNC_MASTER waits this many ms for a slave that may have messages which it lost; after that it stays unregistered (RocketCluster's own key)";
-    AtStart "masterCatchUpGoOn" master_catch_up_go_on: bool = false, "after masterCatchUpTimeoutMs, serve without a response from a slave (RocketCluster's own key)";
-    Dynamic "enableSlaveActingMaster" enable_slave_acting_master: bool = false, "while the master of a group is gone, name servers with supportActingMaster=true show consumers its slave with the smallest id in its place; set it on all brokers of the group";
-    Dynamic "enableRemoteEscape" enable_remote_escape: bool = false, "with enableSlaveActingMaster: this slave also sends delayed messages, timer messages and half messages of transactions to masters of other groups; if false, they wait for the master";
-    Dynamic "brokerHeartbeatInterval" broker_heartbeat_interval: i32 = 1_000 => 100..=60_000, "with enableSlaveActingMaster: ms between two heartbeats to name servers, and between two looks of a slave at its master";
-    Dynamic "brokerNotActiveTimeoutMillis" broker_not_active_timeout_millis: i64 = 10_000 => 1_000..=MAX_I32, "with enableSlaveActingMaster: ms without a heartbeat after which name servers remove this broker, and for which a master must be gone before a slave sends its messages elsewhere";
+    AtStart "haMasterAddress" ha_master_address: String = String::new(), "On a slave, the replication address of its master, as `host:haListenPort`. If it is empty, the slave gets the address from the name servers.";
+    Dynamic "haSendHeartbeatInterval" ha_send_heartbeat_interval: i32 = 5_000 => 1..=MAX_I32, unit: "milliseconds", "How long a replication connection can be idle before each side sends a heartbeat, in milliseconds.";
+    Dynamic "haHousekeepingInterval" ha_housekeeping_interval: i32 = 20_000 => 1..=MAX_I32, unit: "milliseconds", "How long each side of a replication connection waits for data before it closes the connection, in milliseconds.";
+    Dynamic "haTransferBatchSize" ha_transfer_batch_size: i32 = 32_768 => 1024..=MAX_HA_CHUNK as i64, unit: "bytes", "The maximum number of CommitLog bytes that a master sends to a slave in one chunk.";
+    Dynamic "haMaxGapNotInSync" ha_max_gap_not_in_sync: i64 = 268_435_456 => 1..=1 << 50, unit: "bytes", "The maximum lag of an in-sync slave, in bytes. Send requests do not wait for a slave that lags further behind. In RocketMQ 4.9, this key is named `haSlaveFallbehindMax`.";
+    Dynamic "haCatchUpBytesPerSecond" ha_catch_up_bytes_per_second: i64 = 67_108_864 => 0..=1 << 50, unit: "bytes per second", "The maximum rate at which a master reads from disk for all its out-of-sync slaves together, in bytes per second, or 0 for no limit. The effective limit is at least twice the rate at which the CommitLog grows. (RocketCluster's own key.)";
+    AtStart "haSlaveAckAfterFlush" ha_slave_ack_after_flush: bool = false, "Makes a slave acknowledge messages only after they are on its disk, so that they survive a power failure of all machines. (RocketCluster's own key.)";
+    Dynamic "haReadyMaxLagBytes" ha_ready_max_lag_bytes: i64 = 8_388_608 => 0..=1 << 50, unit: "bytes", "The maximum lag, in bytes, at which a slave is considered ready. (RocketCluster's own key.)";
+    Dynamic "slaveTimeout" slave_timeout: i32 = 3_000 => 1..=MAX_I32, unit: "milliseconds", "How long a send request waits for slaves, in milliseconds. After that, the broker responds with FLUSH_SLAVE_TIMEOUT.";
+    Dynamic "inSyncReplicas" in_sync_replicas: i32 = 1 => 1..=64, unit: "replicas", "The number of replicas, including the master, that must have a message before a SYNC_MASTER acknowledges it. A SYNC_MASTER always waits for at least one slave.";
+    Dynamic "minInSyncReplicas" min_in_sync_replicas: i32 = 1 => 1..=64, unit: "replicas", "The minimum number of replicas that must be in sync. With fewer, a SYNC_MASTER responds with SLAVE_NOT_AVAILABLE. This is also the lower limit for `enableAutoInSyncReplicas`.";
+    Dynamic "allAckInSyncStateSet" all_ack_in_sync_state_set: bool = false, "Makes a SYNC_MASTER wait for every slave that is in sync.";
+    Dynamic "enableAutoInSyncReplicas" enable_auto_in_sync_replicas: bool = false, "Makes a SYNC_MASTER wait for only as many replicas as are in sync, but for at least `minInSyncReplicas`.";
+    AtStart "electionTimeoutMs" election_timeout_ms: i32 = 2_000 => MIN_ELECTION_TIMEOUT_MS..=MAX_ELECTION_TIMEOUT_MS, unit: "milliseconds", "In a dledger group and in controller mode, how long a master can be unresponsive before another one is elected, in milliseconds. Requests also wait this long for a master. The leases and the timeouts of a handover are derived from this value. Keep the timeouts of your clients above it. (RocketCluster's own key.)";
+    AtStart "masterCatchUpTimeoutMs" master_catch_up_timeout_ms: i32 = 30_000 => 1..=MAX_I32, unit: "milliseconds", "After a power failure, how long a SYNC_MASTER waits for a slave that may have messages that the master lost, in milliseconds. If no slave responds, the master stays unregistered, unless `masterCatchUpGoOn` is set. (RocketCluster's own key.)";
+    AtStart "masterCatchUpGoOn" master_catch_up_go_on: bool = false, "Lets a master start serving after `masterCatchUpTimeoutMs`, even if no slave has responded. (RocketCluster's own key.)";
+    Dynamic "enableSlaveActingMaster" enable_slave_acting_master: bool = false, "Lets a slave stand in for an unavailable master. Name servers with `supportActingMaster=true` then present the slave with the smallest id to consumers as the master. Set this on all brokers of the group.";
+    Dynamic "enableRemoteEscape" enable_remote_escape: bool = false, "With `enableSlaveActingMaster`, lets the slave that acts as master forward delayed messages, timer messages and transactional half messages to the masters of other groups. If false, these messages wait until the master returns.";
+    Dynamic "brokerHeartbeatInterval" broker_heartbeat_interval: i32 = 1_000 => 100..=60_000, unit: "milliseconds", "With `enableSlaveActingMaster`, the interval at which the broker sends heartbeats to the name servers, and at which a slave checks its master, in milliseconds.";
+    Dynamic "brokerNotActiveTimeoutMillis" broker_not_active_timeout_millis: i64 = 10_000 => 1_000..=MAX_I32, unit: "milliseconds", "With `enableSlaveActingMaster`, how long the name servers wait for a heartbeat before they remove this broker, in milliseconds. A master must also be unavailable for this long before its slave forwards messages to other groups.";
 
-    Dynamic "longPollingEnable" long_polling_enable: bool = true, "a pull that finds nothing waits for new messages";
-    Dynamic "shortPollingTimeMills" short_polling_time_mills: i64 = 1_000 => 0..=i64::MAX, "ms that such a pull waits when longPollingEnable is false";
-    Dynamic "maxLongPolls" max_long_polls: i32 = 200_000 => 0..=10_000_000, "most pulls that may wait at the same time; others are answered at once (RocketCluster's own key)";
-    Dynamic "honorConsumeFromWhere" honor_consume_from_where: bool = false, "a new group of pull consumers begins where its client says, also in a young topic; a queue that is added later is read from its start (RocketCluster's own key)";
-    Dynamic "slaveReadEnable" slave_read_enable: bool = false, "on a master: let slow consumers read from a slave; on a slave: serve pulls";
-    Dynamic "offsetCheckInSlave" offset_check_in_slave: bool = false, "a slave corrects a consumer whose offset is outside of the queue; false: the slave does not, because its master may have more messages";
-    Dynamic "slaveSyncIntervalMs" slave_sync_interval_ms: i32 = 1_000 => 1..=MAX_I32, "ms between two polls of the master; a slave copies users every third time, and topics, groups and offsets only from a master that does not log them (RocketCluster's own key)";
-    Dynamic "litePullMessageEnable" lite_pull_message_enable: bool = true, "serve request 361";
-    Dynamic "enablePropertyFilter" enable_property_filter: bool = true, "consumers may filter by SQL92 expressions; false, upstream's default, refuses them";
-    AtStart "enableLmq" enable_lmq: bool = false, "serve light queues (`%LMQ%…`), which rocketmq-mqtt needs; set enableMultiDispatch, too, and both on every broker of the group";
-    AtStart "enableMultiDispatch" enable_multi_dispatch: bool = false, "put messages into the light queues that they name; see enableLmq";
-    AtStart "maxLmqConsumeQueueNum" max_lmq_consume_queue_num: i32 = 20_000 => 0..=MAX_I32, "with enableLmqQuota: most light queues and lite topics; a message that names a further one is refused";
-    AtStart "enableLmqQuota" enable_lmq_quota: bool = false, "enforce maxLmqConsumeQueueNum";
-    Dynamic "exportLightQueues" export_light_queues: bool = false, "write light queues and all their offsets in Apache's format when the broker stops, for a move back (RocketCluster's own key)";
-    Dynamic "maxLiteTopicSize" max_lite_topic_size: i32 = 64 => 1..=120, "longest name of a lite topic in bytes";
-    Dynamic "maxLiteSubscriptionCount" max_lite_subscription_count: i64 = 100_000 => 0..=MAX_I32, "most subscriptions to lite topics, of all clients together";
-    Dynamic "liteSubscriptionCheckTimeoutMills" lite_subscription_check_timeout_mills: i64 = 180_000 => 1..=i64::MAX, "ms without a request after which a client loses its subscriptions to lite topics";
-    Dynamic "minLiteTTl" min_lite_ttl: i64 = 900_000 => 0..=i64::MAX, "least ms for which a lite topic stays after its last message and after a broker has become master, whatever `lite.topic.expiration` says";
-    Dynamic "liteTtlCheckInterval" lite_ttl_check_interval: i64 = 120_000 => 1..=i64::MAX, "ms between two searches for lite topics that have expired";
-    Dynamic "defaultMessageRequestMode" default_message_request_mode: String = "PULL".to_owned(), "how a group consumes whose 5.x clients let the broker assign queues: PULL or POP; `mqadmin setConsumeMode` decides it for a single group and topic";
-    Dynamic "defaultPopShareQueueNum" default_pop_share_queue_num: i32 = -1 => -1..=MAX_I32, "with POP: each consumer also gets the queues of this many others; -1 or 0: every consumer gets all queues";
-    Dynamic "serverLoadBalancerEnable" server_load_balancer_enable: bool = true, "divide the queues among the consumers that ask the broker for them; false: each gets all queues";
-    Dynamic "priorityOrderAsc" priority_order_asc: bool = true, "in a topic of the type PRIORITY, a higher number is the higher priority; false: 0 is the highest";
-    Dynamic "useSeparateRetryQueue" use_separate_retry_queue: bool = false, "give the retry topic of popped messages a queue for each queue of their topic, so that retries keep their priority";
-    Dynamic "enableRetryTopicV2" enable_retry_topic_v2: bool = false, "name the retry topic of popped messages `%RETRY%<group>+<topic>` instead of `%RETRY%<group>_<topic>`; both are read";
-    Dynamic "storeReplyMessageEnable" store_reply_message_enable: bool = true, "keep the replies to requests in the topic `<cluster>_REPLY_TOPIC`, too";
-    Dynamic "rejectPullConsumerEnable" reject_pull_consumer_enable: bool = false, "refuse pulls on connections without a registered consumer";
-    Dynamic "useServerSideResetOffset" use_server_side_reset_offset: bool = true, "reset offsets on the broker instead of through the clients";
-    Dynamic "flushConsumerOffsetInterval" flush_consumer_offset_interval: i32 = 5_000 => 1..=MAX_I32, "least ms between two writes of consumerOffset.json; the log gets the offsets every 200 ms";
-    AtStart "flushDelayOffsetInterval" flush_delay_offset_interval: i32 = 10_000 => 1..=MAX_I32, "ms between two saves of the delay offsets";
+    Dynamic "longPollingEnable" long_polling_enable: bool = true, "Lets a pull that finds no messages wait until new ones arrive.";
+    Dynamic "shortPollingTimeMills" short_polling_time_mills: i64 = 1_000 => 0..=i64::MAX, unit: "milliseconds", "How long a pull that finds no messages waits if `longPollingEnable` is false, in milliseconds.";
+    Dynamic "maxLongPolls" max_long_polls: i32 = 200_000 => 0..=10_000_000, "The maximum number of pulls that can wait at the same time. Further pulls get an immediate response. (RocketCluster's own key.)";
+    Dynamic "honorConsumeFromWhere" honor_consume_from_where: bool = false, "Makes a new group of pull consumers start at the position that its client sets in `ConsumeFromWhere`, even if the first message of a queue is still in the newest part of the CommitLog (see `accessMessageInMemoryMaxRatio`). A queue that is added later is still read from the beginning. (RocketCluster's own key.)";
+    Dynamic "slaveReadEnable" slave_read_enable: bool = false, "On a master, lets slow consumers read from a slave. On a slave, allows it to serve pulls.";
+    Dynamic "offsetCheckInSlave" offset_check_in_slave: bool = false, "Lets a slave correct a consumer whose offset is outside the queue. If false, the slave leaves the offset alone, because its master may have more messages.";
+    Dynamic "slaveSyncIntervalMs" slave_sync_interval_ms: i32 = 1_000 => 1..=MAX_I32, unit: "milliseconds", "The interval at which a slave polls its master for metadata, in milliseconds. Users are copied on every third poll. Topics, groups and offsets are copied this way only if the master does not write them to its log. (RocketCluster's own key.)";
+    Dynamic "litePullMessageEnable" lite_pull_message_enable: bool = true, "Serves the pull requests of lite pull consumers (request code 361).";
+    Dynamic "enablePropertyFilter" enable_property_filter: bool = true, "Allows consumers to filter messages with SQL92 expressions. If false, which is the default in Apache RocketMQ, such filters are rejected.";
+    AtStart "enableLmq" enable_lmq: bool = false, "Enables light queues (`%LMQ%…`), which rocketmq-mqtt needs. Set this key and `enableMultiDispatch` on every broker of the group.";
+    AtStart "enableMultiDispatch" enable_multi_dispatch: bool = false, "Adds each message to the light queues that it names. See `enableLmq`.";
+    AtStart "maxLmqConsumeQueueNum" max_lmq_consume_queue_num: i32 = 20_000 => 0..=MAX_I32, "With `enableLmqQuota`, the maximum number of light queues and lite topics. A message that would create another one is rejected.";
+    AtStart "enableLmqQuota" enable_lmq_quota: bool = false, "Enforces `maxLmqConsumeQueueNum`.";
+    Dynamic "exportLightQueues" export_light_queues: bool = false, "Writes the light queues and all their offsets in Apache's format when the broker stops, so that you can move back to Apache's broker. (RocketCluster's own key.)";
+    Dynamic "maxLiteTopicSize" max_lite_topic_size: i32 = 64 => 1..=120, unit: "bytes", "The maximum length of a lite topic's name, in bytes.";
+    Dynamic "maxLiteSubscriptionCount" max_lite_subscription_count: i64 = 100_000 => 0..=MAX_I32, "The maximum number of subscriptions to lite topics, for all clients together.";
+    Dynamic "liteSubscriptionCheckTimeoutMills" lite_subscription_check_timeout_mills: i64 = 180_000 => 1..=i64::MAX, unit: "milliseconds", "How long a client can go without a request before it loses its subscriptions to lite topics, in milliseconds.";
+    Dynamic "minLiteTTl" min_lite_ttl: i64 = 900_000 => 0..=i64::MAX, unit: "milliseconds", "The minimum time that a lite topic is kept after its last message, and after the broker has become master, in milliseconds. It applies even if `lite.topic.expiration` is shorter.";
+    Dynamic "liteTtlCheckInterval" lite_ttl_check_interval: i64 = 120_000 => 1..=i64::MAX, unit: "milliseconds", "The interval between checks for expired lite topics, in milliseconds.";
+    Dynamic "defaultMessageRequestMode" default_message_request_mode: String = "PULL".to_owned(), "The request mode, PULL or POP, of groups whose 5.x clients let the broker assign their queues. `mqadmin setConsumeMode` overrides it for one group and topic.";
+    Dynamic "defaultPopShareQueueNum" default_pop_share_queue_num: i32 = -1 => -1..=MAX_I32, "In POP mode, the number of other consumers whose queues each consumer also reads. With -1 or 0, every consumer reads all queues.";
+    Dynamic "serverLoadBalancerEnable" server_load_balancer_enable: bool = true, "Divides the queues among the consumers that ask the broker for an assignment. If false, each of them gets all queues.";
+    Dynamic "priorityOrderAsc" priority_order_asc: bool = true, "Makes a higher number mean a higher priority in topics of the type PRIORITY. If false, 0 is the highest priority.";
+    Dynamic "useSeparateRetryQueue" use_separate_retry_queue: bool = false, "Gives the retry topic for popped messages one queue for each queue of the original topic, so that retries keep their priority.";
+    Dynamic "enableRetryTopicV2" enable_retry_topic_v2: bool = false, "Names the retry topic for popped messages `%RETRY%<group>+<topic>` instead of `%RETRY%<group>_<topic>`. The broker reads both topics in either case.";
+    Dynamic "storeReplyMessageEnable" store_reply_message_enable: bool = true, "Also stores the replies of request-reply messaging in the topic `<cluster>_REPLY_TOPIC`.";
+    Dynamic "rejectPullConsumerEnable" reject_pull_consumer_enable: bool = false, "Rejects pulls on connections that have no registered consumer.";
+    Dynamic "useServerSideResetOffset" use_server_side_reset_offset: bool = true, "Resets offsets on the broker, instead of asking the clients to reset them.";
+    Dynamic "flushConsumerOffsetInterval" flush_consumer_offset_interval: i32 = 5_000 => 1..=MAX_I32, unit: "milliseconds", "The minimum interval between writes of consumerOffset.json, in milliseconds. Independently of this, offsets are written to the log every 200 milliseconds.";
+    AtStart "flushDelayOffsetInterval" flush_delay_offset_interval: i32 = 10_000 => 1..=MAX_I32, unit: "milliseconds", "The interval at which the delivery offsets of delayed messages are saved, in milliseconds.";
 
-    Dynamic "regionId" region_id: String = "DefaultRegion".to_owned(), "value of the property MSG_REGION of every message";
-    Dynamic "traceOn" trace_on: bool = true, "value of the property TRACE_ON of every message; false also stops the traces of gRPC clients";
-    Dynamic "startAcceptSendRequestTimeStamp" start_accept_send_request_time_stamp: i64 = 0 => 0..=i64::MAX, "time in ms since 1970 before which sends are refused";
-    Dynamic "rejectTransactionMessage" reject_transaction_message: bool = false, "refuse transaction messages";
-    Dynamic "transactionTimeOut" transaction_time_out: i64 = 6_000 => 0..=MAX_I32, "ms that a half message has for its commit or rollback before its producer is asked";
-    Dynamic "transactionCheckInterval" transaction_check_interval: i64 = 30_000 => 1..=MAX_I32, "ms between two rounds in which producers are asked what became of their half messages";
-    Dynamic "transactionCheckMax" transaction_check_max: i32 = 15 => 0..=MAX_I32, "how often a producer is asked before the half message goes to TRANS_CHECK_MAX_TIME_TOPIC";
-    Dynamic "channelExpiredTimeout" channel_expired_timeout: i64 = 120_000 => 1..=i64::MAX, "ms without a heartbeat after which a client is removed";
-    AtStart "serverChannelMaxIdleTimeSeconds" server_channel_max_idle_time_seconds: i32 = 120 => 1..=86_400, "seconds after which an idle connection is closed";
-    AtStart "maxConnections" max_connections: i32 = 16_384 => 1..=1_000_000, "most open client connections (RocketCluster's own key)";
-    Dynamic "maxTopics" max_topics: i32 = 500_000 => 0..=MAX_I32, "with this many topics, no request or send creates a further one; retry and dead-letter topics count, but are always created (RocketCluster's own key)";
-    Dynamic "maxConsumerOffsets" max_consumer_offsets: i32 = 1_000_000 => 0..=MAX_I32, "with offsets for this many pairs of a consumer group and a topic, no group begins to consume a further topic (RocketCluster's own key)";
-    Dynamic "maxLmqConsumerOffsets" max_lmq_consumer_offsets: i32 = 20_000_000 => 0..=MAX_I32, "the same for pairs of a consumer group and a light queue (RocketCluster's own key)";
-    AtStart "maxInFlightBytesPerConnection" max_in_flight_bytes_per_connection: i64 = 67_108_864 => 1 << 16..=1 << 40, "the same limit for the sends of one connection (RocketCluster's own key)";
-    AtStart "maxInFlightBytes" max_in_flight_bytes: i64 = 268_435_456 => 1 << 20..=1 << 40, "most bytes of sends that are not answered yet; further sends are answered SYSTEM_BUSY (RocketCluster's own key)";
-    AtStart "memoryBudgetBytes" memory_budget_bytes: i64 = 0 => 0..=1 << 40, "memory for the requests and unsent responses of all ports; 0: a quarter of the container's memory limit, or 64 MiB without one (RocketCluster's own key)";
-    AtStart "workerThreads" worker_threads: i32 = 0 => 0..=1024, "threads that serve connections; 0: one for each core (RocketCluster's own key)";
-    AtStart "shutdownDrainMs" shutdown_drain_ms: i32 = 2_000 => 0..=600_000, "ms for which a stopping broker serves pulls after it has unregistered (RocketCluster's own key)";
-    AtStart "shutdownGracePeriodMs" shutdown_grace_period_ms: i32 = 50_000 => 0..=3_600_000, "most ms for which a stopping master refuses sends and waits until its running slaves have all messages; give its process this time, shutdownDrainMs and 10 s before it is killed (RocketCluster's own key)";
-    AtStart "configBlackList" config_black_list: String = "configBlackList;brokerConfigPath".to_owned(), "keys that request 25 refuses";
+    Dynamic "regionId" region_id: String = "DefaultRegion".to_owned(), "The value of the property MSG_REGION in every message.";
+    Dynamic "traceOn" trace_on: bool = true, "The value of the property TRACE_ON in every message. If false, the broker also stops writing traces for gRPC clients.";
+    Dynamic "startAcceptSendRequestTimeStamp" start_accept_send_request_time_stamp: i64 = 0 => 0..=i64::MAX, unit: "milliseconds since 1970", "The time before which the broker rejects messages, in milliseconds since 1970.";
+    Dynamic "rejectTransactionMessage" reject_transaction_message: bool = false, "Rejects transactional messages.";
+    Dynamic "transactionTimeOut" transaction_time_out: i64 = 6_000 => 0..=MAX_I32, unit: "milliseconds", "How long a transaction can stay open before the broker asks its producer for the outcome, in milliseconds.";
+    Dynamic "transactionCheckInterval" transaction_check_interval: i64 = 30_000 => 1..=MAX_I32, unit: "milliseconds", "The interval at which the broker asks producers for the outcome of their open transactions, in milliseconds.";
+    Dynamic "transactionCheckMax" transaction_check_max: i32 = 15 => 0..=MAX_I32, "How many times the broker asks for the outcome of a transaction before it moves the half message to TRANS_CHECK_MAX_TIME_TOPIC.";
+    Dynamic "channelExpiredTimeout" channel_expired_timeout: i64 = 120_000 => 1..=i64::MAX, unit: "milliseconds", "How long a client can go without a heartbeat before the broker removes it, in milliseconds.";
+    AtStart "serverChannelMaxIdleTimeSeconds" server_channel_max_idle_time_seconds: i32 = 120 => 1..=86_400, unit: "seconds", "How long a connection can be idle before the broker closes it, in seconds.";
+    AtStart "maxConnections" max_connections: i32 = 16_384 => 1..=1_000_000, "The maximum number of open client connections. (RocketCluster's own key.)";
+    Dynamic "maxTopics" max_topics: i32 = 500_000 => 0..=MAX_I32, "The maximum number of topics. At this limit, topics are no longer created, either on request or automatically. Retry and dead-letter topics count towards the limit, but are always created. (RocketCluster's own key.)";
+    Dynamic "maxConsumerOffsets" max_consumer_offsets: i32 = 1_000_000 => 0..=MAX_I32, "The maximum number of pairs of a consumer group and a topic that have offsets. At this limit, no group can start consuming another topic. (RocketCluster's own key.)";
+    Dynamic "maxLmqConsumerOffsets" max_lmq_consumer_offsets: i32 = 20_000_000 => 0..=MAX_I32, "The maximum number of pairs of a consumer group and a light queue that have offsets. At this limit, no group can start consuming another light queue. (RocketCluster's own key.)";
+    AtStart "maxInFlightBytesPerConnection" max_in_flight_bytes_per_connection: i64 = 67_108_864 => 1 << 16..=1 << 40, unit: "bytes", "The maximum total size of the send requests that are in flight on one connection, in bytes. Further send requests are rejected with SYSTEM_BUSY. (RocketCluster's own key.)";
+    AtStart "maxInFlightBytes" max_in_flight_bytes: i64 = 268_435_456 => 1 << 20..=1 << 40, unit: "bytes", "The maximum total size of the send requests that are in flight on all connections, in bytes. Further send requests are rejected with SYSTEM_BUSY. (RocketCluster's own key.)";
+    AtStart "memoryBudgetBytes" memory_budget_bytes: i64 = 0 => 0..=1 << 40, unit: "bytes", "The memory for requests and unsent responses on all ports, in bytes. With 0, the broker uses a quarter of the container's memory limit, or 64 MiB if there is no limit. (RocketCluster's own key.)";
+    AtStart "workerThreads" worker_threads: i32 = 0 => 0..=1024, unit: "threads", "The number of threads that serve connections, or 0 for one thread per core. (RocketCluster's own key.)";
+    AtStart "shutdownDrainMs" shutdown_drain_ms: i32 = 2_000 => 0..=600_000, unit: "milliseconds", "How long a stopping broker keeps serving pulls after it has unregistered, in milliseconds. (RocketCluster's own key.)";
+    AtStart "shutdownGracePeriodMs" shutdown_grace_period_ms: i32 = 50_000 => 0..=3_600_000, unit: "milliseconds", "The maximum time that a stopping master waits for its running slaves to receive all messages, in milliseconds. It rejects new messages in the meantime. Before you kill the process, allow for this time, plus `shutdownDrainMs`, plus 10 seconds. (RocketCluster's own key.)";
+    AtStart "configBlackList" config_black_list: String = "configBlackList;brokerConfigPath".to_owned(), "The keys that `mqadmin updateBrokerConfig` (request code 25) must not change, separated by `;`.";
 
-    AtStart "enableDLegerCommitLog" enable_dleger_commit_log: bool = false, "the broker is a member of a dledger group, which elects its master; brokerRole, brokerId and storePathCommitLog then have no effect";
-    AtStart "dLegerGroup" d_leger_group: String = String::new(), "name of the dledger group; empty: brokerName";
-    AtStart "dLegerPeers" d_leger_peers: String = String::new(), "members of the dledger group at its first start, `n0-host:port;n1-host:port;…`; later members are changed by requests";
-    AtStart "dLegerSelfId" d_leger_self_id: String = String::new(), "the id of this broker in dLegerPeers, `nK`";
-    AtStart "storePathDLedgerCommitLog" store_path_dledger_commit_log: String = String::new(), "directory of the log and state of a dledger member; empty: dledger-nK in storePathRootDir";
-    AtStart "preferredLeaderId" preferred_leader_id: String = String::new(), "the member that should be leader whenever possible, `nK`";
-    AtStart "enableControllerMode" enable_controller_mode: bool = false, "name servers elect the master of this group; see docs/failover.md";
-    AtStart "controllerAddr" controller_addr: String = String::new(), "with enableControllerMode: the addresses in controllerDLegerPeers of the name servers, `host:port;host:port;…`";
-    Dynamic "totalReplicas" total_replicas: i32 = 1 => 1..=16, "number of brokers in this group. The first election of the controller waits for all of them; above 1, an empty SYNC_MASTER with a fixed role waits for a slave";
-    AtStart "storePathEpochFile" store_path_epoch_file: String = String::new(), "with enableControllerMode: the file that says where each epoch begins; empty: epochFileCheckpoint in storePathRootDir";
-    AtStart "storePathBrokerIdentity" store_path_broker_identity: String = String::new(), "with enableControllerMode: the file with this broker's id in its group; empty: brokerIdentity in storePathRootDir";
-    AtStart "aclEnable" acl_enable: bool = false, "check the signature and the permissions of every request, with the accounts of plain_acl.yml; see docs/security.md";
-    AtStart "aclConfigPath" acl_config_path: String = String::new(), "directory with plain_acl.yml and the directory acl; empty: $ROCKETMQ_HOME/conf, else the directory of the file given with -c (RocketCluster's own key)";
-    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: RedactedString = RedactedString::default(), "user of this broker for its requests to other brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`";
-    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: RedactedString = RedactedString::default(), "another user as which other brokers may sign, while innerClientAuthenticationCredentials changes from one broker to the next (RocketCluster's own key)";
-    AtStart "authenticationEnabled" authentication_enabled: bool = false, "only serve requests that a user of 5.3 has signed; see docs/security.md";
-    AtStart "authorizationEnabled" authorization_enabled: bool = false, "check the permissions of these users; needs authenticationEnabled";
-    AtStart "initAuthenticationUser" init_authentication_user: RedactedString = RedactedString::default(), "first super user, `{\"username\":\"…\",\"password\":\"…\"}`";
-    AtStart "authenticationWhitelist" authentication_whitelist: String = String::new(), "request codes that need no user, separated by commas";
-    AtStart "authorizationWhitelist" authorization_whitelist: String = String::new(), "request codes that need no permission, separated by commas";
-    AtStart "migrateAuthFromV1Enabled" migrate_auth_from_v1_enabled: bool = false, "at each start, create a user for every account of plain_acl.yml that has none yet";
+    AtStart "enableDLegerCommitLog" enable_dleger_commit_log: bool = false, "Makes this broker a member of a dledger group, which elects its own master. `brokerRole`, `brokerId` and `storePathCommitLog` then have no effect.";
+    AtStart "dLegerGroup" d_leger_group: String = String::new(), "The name of the dledger group. If it is empty, `brokerName` is used.";
+    AtStart "dLegerPeers" d_leger_peers: String = String::new(), "The members of the dledger group when it first starts, as `n0-host:port;n1-host:port;…`. After that, members are added and removed by requests.";
+    AtStart "dLegerSelfId" d_leger_self_id: String = String::new(), "The id of this broker in `dLegerPeers`, such as `n0`.";
+    AtStart "storePathDLedgerCommitLog" store_path_dledger_commit_log: String = String::new(), "The directory for the log and the state of a dledger member. If it is empty, the broker uses `dledger-<dLegerSelfId>` in `storePathRootDir`.";
+    AtStart "preferredLeaderId" preferred_leader_id: String = String::new(), "The id of the dledger member that should be the leader whenever possible, such as `n0`.";
+    AtStart "enableControllerMode" enable_controller_mode: bool = false, "Lets the controller in the name servers elect the master of this group. See docs/failover.md.";
+    AtStart "controllerAddr" controller_addr: String = String::new(), "With `enableControllerMode`, the addresses from the name servers' `controllerDLegerPeers`, as `host:port;host:port;…`.";
+    Dynamic "totalReplicas" total_replicas: i32 = 1 => 1..=16, unit: "brokers", "The number of brokers in this group. The controller waits for all of them before its first election. If the value is above 1, a SYNC_MASTER with a fixed role and an empty store waits for a slave before it serves clients.";
+    AtStart "storePathEpochFile" store_path_epoch_file: String = String::new(), "With `enableControllerMode`, the file that records where each epoch begins. If it is empty, the broker uses `epochFileCheckpoint` in `storePathRootDir`.";
+    AtStart "storePathBrokerIdentity" store_path_broker_identity: String = String::new(), "With `enableControllerMode`, the file that records this broker's id in its group. If it is empty, the broker uses `brokerIdentity` in `storePathRootDir`.";
+    AtStart "aclEnable" acl_enable: bool = false, "Checks the signature and the permissions of every request against the accounts in plain_acl.yml. See docs/security.md.";
+    AtStart "aclConfigPath" acl_config_path: String = String::new(), "The directory that contains plain_acl.yml and the subdirectory `acl`. If it is empty, the broker uses `$ROCKETMQ_HOME/conf`, or else the directory of the file given with `-c`. (RocketCluster's own key.)";
+    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: RedactedString = RedactedString::default(), "The credentials that this broker uses for its requests to other brokers, as `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`.";
+    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: RedactedString = RedactedString::default(), "A second set of credentials that this broker accepts from other brokers. Use it while you rotate `innerClientAuthenticationCredentials` one broker at a time. (RocketCluster's own key.)";
+    AtStart "authenticationEnabled" authentication_enabled: bool = false, "Serves only requests that are signed by a known user, as in RocketMQ 5.3. See docs/security.md.";
+    AtStart "authorizationEnabled" authorization_enabled: bool = false, "Checks the permissions of authenticated users. This requires `authenticationEnabled`.";
+    AtStart "initAuthenticationUser" init_authentication_user: RedactedString = RedactedString::default(), "The first super user, as `{\"username\":\"…\",\"password\":\"…\"}`.";
+    AtStart "authenticationWhitelist" authentication_whitelist: String = String::new(), "The request codes that need no authentication, separated by commas.";
+    AtStart "authorizationWhitelist" authorization_whitelist: String = String::new(), "The request codes that need no permission, separated by commas.";
+    AtStart "migrateAuthFromV1Enabled" migrate_auth_from_v1_enabled: bool = false, "At every startup, creates a user for each account in plain_acl.yml that does not have one yet.";
 }
 
-/// A header field of our own. In a registration it has the broker's gRPC port. In a request for a
-/// route it asks for these ports, which the response has in fields with the brokers' addresses as
-/// their names.
+/// A header field that only RocketCluster uses. In a registration, it carries the broker's gRPC
+/// port. In a route request, it asks for the brokers' gRPC ports, which the response returns in
+/// fields that are named after the brokers' addresses.
 pub const GRPC_PORT_FIELD: &str = "grpcServerPort";
 
-/// Keys with an old and a new name: `(old, new)`. `mapedFileSize…` is not among them: no release
-/// since 4.6 reads it, so an older broker that gets the store back would refuse files of that size.
+/// Renamed keys, as `(old name, new name)`.
+///
+/// `mapedFileSize…` is deliberately missing. No release since 4.6 reads that spelling, so if we
+/// honored it, Apache's broker would reject files of that size after a rollback.
 const RENAMED_KEYS: &[(&str, &str)] = &[("haSlaveFallbehindMax", "haMaxGapNotInSync")];
 
-const NO_PLUG_INS: &str =
-    "plug-ins for users and permissions are not served; use the users of the broker";
+const NO_PLUG_INS: &str = "plug-ins for authentication and authorization are not supported; use the broker's built-in users";
 
-/// Upstream's keys for guarantees or data that this broker cannot provide:
-/// `(key, the value without such a guarantee, reason)`.
+/// Upstream's keys that ask for guarantees or data that this broker cannot provide, as
+/// `(key, the only accepted value, reason)`. An empty value is always accepted.
 pub const UNSUPPORTED_KEYS: &[(&str, &str, &str)] = &[
     (
         "messageStorePlugIn",
         "",
-        "plug-ins of the store, tiered storage among them, are not served; messages that lie there would be missing",
+        "plug-ins for the store, including tiered storage, are not supported; the messages stored in them would be missing",
     ),
     (
         "readOnlyCommitLogStorePaths",
         "",
-        "several log directories are not served; messages that lie there would be missing",
+        "multiple CommitLog directories are not supported; the messages stored in them would be missing",
     ),
     (
         "authenticationProvider",
@@ -309,7 +310,8 @@ pub const UNSUPPORTED_KEYS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Upstream's other keys. None of them affects what happens to a message.
+/// Upstream's tuning keys, which are accepted and ignored. None of them affects what happens to a
+/// message.
 pub const TUNING: &[&str] = &[
     "accessMessageInMemoryHotRatio",
     "accountStatsEnable",
@@ -473,289 +475,373 @@ pub const TUNING: &[&str] = &[
 pub const NOT_APPLICABLE: &[(&str, &str)] = &[
     (
         "storePathConsumeQueue",
-        "no broker reads this key; derived from storePathRootDir",
+        "No broker reads this key. The path is derived from `storePathRootDir`.",
     ),
     (
         "storePathIndex",
-        "no broker reads this key; derived from storePathRootDir",
+        "No broker reads this key. The path is derived from `storePathRootDir`.",
     ),
     (
         "storeCheckpoint",
-        "no broker reads this key; derived from storePathRootDir",
+        "No broker reads this key. The path is derived from `storePathRootDir`.",
     ),
     (
         "abortFile",
-        "no broker reads this key; derived from storePathRootDir",
+        "No broker reads this key. The path is derived from `storePathRootDir`.",
+    ),
+    ("checkTransactionMessageEnable", "No broker has this key."),
+    (
+        "enableBatchPush",
+        "Log entries are always replicated in batches.",
     ),
     (
-        "checkTransactionMessageEnable",
-        "not a property of any broker",
+        "isEnableBatchPush",
+        "Log entries are always replicated in batches.",
     ),
-    ("enableBatchPush", "entries are always sent in batches"),
-    ("isEnableBatchPush", "entries are always sent in batches"),
     (
         "compressedRegister",
-        "registrations are sent as plain JSON, as 5.x does",
+        "Registrations are sent as uncompressed JSON, as in RocketMQ 5.x.",
     ),
     (
         "enableSplitRegistration",
-        "a table that is too large for one frame is always registered in parts",
+        "A topic table that is too large for one frame is always registered in parts.",
     ),
     (
         "splitRegistrationSize",
-        "see enableSplitRegistration; a part has about 1 MiB",
+        "Each part of a split registration is about 1 MiB.",
     ),
-    ("rocketmqHome", "the broker needs no installation directory"),
-    ("destroyMapedFileIntervalForcibly", "files are not mapped"),
-    ("redeleteHangedFileInterval", "files are not mapped"),
-    ("warmMapedFileEnable", "files are not mapped"),
+    (
+        "rocketmqHome",
+        "The broker needs no installation directory.",
+    ),
+    (
+        "destroyMapedFileIntervalForcibly",
+        "Files are not memory-mapped.",
+    ),
+    ("redeleteHangedFileInterval", "Files are not memory-mapped."),
+    ("warmMapedFileEnable", "Files are not memory-mapped."),
     (
         "useReentrantLockWhenPutMessage",
-        "there is only one short lock",
+        "There is only one lock, and it is held briefly.",
     ),
     (
         "osPageCacheBusyTimeOutMills",
-        "no lock is held during a write",
+        "No lock is held during a write.",
     ),
-    ("transferMsgByHeap", "records are always copied from memory"),
+    (
+        "transferMsgByHeap",
+        "Records are always copied from memory.",
+    ),
     (
         "flushIntervalConsumeQueue",
-        "queues are written in the background and flushed before the checkpoint",
+        "ConsumeQueues are written in the background, and flushed before each checkpoint.",
     ),
     (
         "flushConsumeQueueLeastPages",
-        "see flushIntervalConsumeQueue",
+        "See `flushIntervalConsumeQueue`.",
     ),
     (
         "flushConsumeQueueThoroughInterval",
-        "see flushIntervalConsumeQueue",
+        "See `flushIntervalConsumeQueue`.",
     ),
-    ("deleteCommitLogFilesInterval", "deletions are 100 ms apart"),
+    (
+        "deleteCommitLogFilesInterval",
+        "Files are always deleted 100 ms apart.",
+    ),
     (
         "deleteConsumeQueueFilesInterval",
-        "queue files are deleted together with their log files",
+        "ConsumeQueue files are deleted together with their CommitLog files.",
     ),
     (
         "messageIndexSafe",
-        "after a crash the index is completed from the log",
+        "After a crash, the missing index entries are rebuilt from the CommitLog.",
     ),
     (
         "filterSupportRetry",
-        "a message that is consumed again is delivered whatever its group's SQL92 filter says",
+        "A retried message is always delivered, regardless of its group's SQL92 filter.",
     ),
-    ("disableConsumeIfConsumerReadSlowly", "not served yet"),
+    (
+        "disableConsumeIfConsumerReadSlowly",
+        "This feature is not supported yet.",
+    ),
     (
         "consumerFallbehindThreshold",
-        "see disableConsumeIfConsumerReadSlowly",
+        "See `disableConsumeIfConsumerReadSlowly`.",
     ),
-    ("transientStorePoolEnable", "the tail ring replaces it"),
-    ("transientStorePoolSize", "the tail ring replaces it"),
-    ("fastFailIfNoBufferInStorePool", "the tail ring replaces it"),
-    ("commitIntervalCommitLog", "the tail ring replaces it"),
-    ("commitCommitLogLeastPages", "the tail ring replaces it"),
+    (
+        "transientStorePoolEnable",
+        "An in-memory buffer replaces the transient store pool. See `tailRingBytes`.",
+    ),
+    (
+        "transientStorePoolSize",
+        "An in-memory buffer replaces the transient store pool. See `tailRingBytes`.",
+    ),
+    (
+        "fastFailIfNoBufferInStorePool",
+        "An in-memory buffer replaces the transient store pool. See `tailRingBytes`.",
+    ),
+    (
+        "commitIntervalCommitLog",
+        "An in-memory buffer replaces the transient store pool. See `tailRingBytes`.",
+    ),
+    (
+        "commitCommitLogLeastPages",
+        "An in-memory buffer replaces the transient store pool. See `tailRingBytes`.",
+    ),
     (
         "commitCommitLogThoroughInterval",
-        "the tail ring replaces it",
+        "An in-memory buffer replaces the transient store pool. See `tailRingBytes`.",
     ),
     (
         "sendMessageThreadPoolNums",
-        "there are no such thread pools; see workerThreads",
+        "There is no such thread pool. See `workerThreads`.",
     ),
     (
         "putMessageFutureThreadPoolNums",
-        "there are no such thread pools",
+        "There is no such thread pool.",
     ),
     (
         "pullMessageThreadPoolNums",
-        "there are no such thread pools; see workerThreads",
+        "There is no such thread pool. See `workerThreads`.",
     ),
     (
         "litePullMessageThreadPoolNums",
-        "there are no such thread pools",
+        "There is no such thread pool.",
     ),
     (
         "queryMessageThreadPoolNums",
-        "there are no such thread pools",
+        "There is no such thread pool.",
     ),
-    (
-        "adminBrokerThreadPoolNums",
-        "there are no such thread pools",
-    ),
+    ("adminBrokerThreadPoolNums", "There is no such thread pool."),
     (
         "clientManageThreadPoolNums",
-        "there are no such thread pools",
+        "There is no such thread pool.",
     ),
     (
         "consumerManageThreadPoolNums",
-        "there are no such thread pools",
+        "There is no such thread pool.",
     ),
-    ("heartbeatThreadPoolNums", "there are no such thread pools"),
+    ("heartbeatThreadPoolNums", "There is no such thread pool."),
     (
         "endTransactionThreadPoolNums",
-        "there are no such thread pools",
+        "There is no such thread pool.",
     ),
-    ("ackMessageThreadPoolNums", "there are no such thread pools"),
+    ("ackMessageThreadPoolNums", "There is no such thread pool."),
     (
         "processReplyMessageThreadPoolNums",
-        "there are no such thread pools",
+        "There is no such thread pool.",
     ),
     (
         "sendThreadPoolQueueCapacity",
-        "there is no such queue; see maxInFlightBytes",
+        "There is no such request queue. See `maxInFlightBytes`.",
     ),
-    ("putThreadPoolQueueCapacity", "there is no such queue"),
+    (
+        "putThreadPoolQueueCapacity",
+        "There is no such request queue.",
+    ),
     (
         "pullThreadPoolQueueCapacity",
-        "there is no such queue; see maxLongPolls",
+        "There is no such request queue. See `maxLongPolls`.",
     ),
-    ("litePullThreadPoolQueueCapacity", "there is no such queue"),
-    ("queryThreadPoolQueueCapacity", "there is no such queue"),
+    (
+        "litePullThreadPoolQueueCapacity",
+        "There is no such request queue.",
+    ),
+    (
+        "queryThreadPoolQueueCapacity",
+        "There is no such request queue.",
+    ),
     (
         "clientManagerThreadPoolQueueCapacity",
-        "there is no such queue",
+        "There is no such request queue.",
     ),
     (
         "consumerManagerThreadPoolQueueCapacity",
-        "there is no such queue",
+        "There is no such request queue.",
     ),
-    ("heartbeatThreadPoolQueueCapacity", "there is no such queue"),
-    ("endTransactionPoolQueueCapacity", "there is no such queue"),
-    ("ackThreadPoolQueueCapacity", "there is no such queue"),
+    (
+        "heartbeatThreadPoolQueueCapacity",
+        "There is no such request queue.",
+    ),
+    (
+        "endTransactionPoolQueueCapacity",
+        "There is no such request queue.",
+    ),
+    (
+        "ackThreadPoolQueueCapacity",
+        "There is no such request queue.",
+    ),
     (
         "adminBrokerThreadPoolQueueCapacity",
-        "there is no such queue",
+        "There is no such request queue.",
     ),
-    ("replyThreadPoolQueueCapacity", "there is no such queue"),
-    ("brokerFastFailureEnable", "requests do not wait in queues"),
-    ("waitTimeMillsInSendQueue", "requests do not wait in queues"),
-    ("waitTimeMillsInPullQueue", "requests do not wait in queues"),
+    (
+        "replyThreadPoolQueueCapacity",
+        "There is no such request queue.",
+    ),
+    ("brokerFastFailureEnable", "Requests do not wait in queues."),
+    (
+        "waitTimeMillsInSendQueue",
+        "Requests do not wait in queues.",
+    ),
+    (
+        "waitTimeMillsInPullQueue",
+        "Requests do not wait in queues.",
+    ),
     (
         "waitTimeMillsInLitePullQueue",
-        "requests do not wait in queues",
+        "Requests do not wait in queues.",
     ),
     (
         "waitTimeMillsInHeartbeatQueue",
-        "requests do not wait in queues",
+        "Requests do not wait in queues.",
     ),
     (
         "waitTimeMillsInTransactionQueue",
-        "requests do not wait in queues",
+        "Requests do not wait in queues.",
     ),
-    ("waitTimeMillsInAckQueue", "requests do not wait in queues"),
+    ("waitTimeMillsInAckQueue", "Requests do not wait in queues."),
     (
         "waitTimeMillsInAdminBrokerQueue",
-        "requests do not wait in queues",
+        "Requests do not wait in queues.",
     ),
-    ("serverWorkerThreads", "see workerThreads"),
-    ("serverSelectorThreads", "see workerThreads"),
-    ("serverCallbackExecutorThreads", "see workerThreads"),
+    ("serverWorkerThreads", "See `workerThreads`."),
+    ("serverSelectorThreads", "See `workerThreads`."),
+    ("serverCallbackExecutorThreads", "See `workerThreads`."),
     (
         "serverOnewaySemaphoreValue",
-        "oneway requests are limited by each connection's output",
+        "One-way requests are limited by the output buffer of each connection.",
     ),
     (
         "serverAsyncSemaphoreValue",
-        "calls to clients are limited by each connection's output",
+        "Requests to clients are limited by the output buffer of each connection.",
     ),
-    ("serverSocketSndBufSize", "the system decides"),
-    ("serverSocketRcvBufSize", "the system decides"),
-    ("serverPooledByteBufAllocatorEnable", "Java only"),
-    ("useEpollNativeSelector", "Java only"),
-    ("clientWorkerThreads", "Java only"),
-    ("connectTimeoutMillis", "each call has its own timeout"),
+    (
+        "serverSocketSndBufSize",
+        "The operating system chooses the buffer size.",
+    ),
+    (
+        "serverSocketRcvBufSize",
+        "The operating system chooses the buffer size.",
+    ),
+    (
+        "serverPooledByteBufAllocatorEnable",
+        "This key applies only to the Java implementation.",
+    ),
+    (
+        "useEpollNativeSelector",
+        "This key applies only to the Java implementation.",
+    ),
+    (
+        "clientWorkerThreads",
+        "This key applies only to the Java implementation.",
+    ),
+    ("connectTimeoutMillis", "Each call has its own timeout."),
     (
         "clientChannelMaxIdleTimeSeconds",
-        "connections to name servers stay open",
+        "Connections to name servers stay open.",
     ),
     (
         "clientCloseSocketIfTimeout",
-        "each call has its own timeout",
+        "Each call has its own timeout.",
     ),
     (
         "fetchNamesrvAddrByAddressServer",
-        "names in namesrvAddr are resolved regularly",
+        "The host names in `namesrvAddr` are resolved periodically.",
     ),
     (
         "fetchNameSrvAddrByDnsLookup",
-        "names in namesrvAddr are resolved regularly",
+        "The host names in `namesrvAddr` are resolved periodically.",
     ),
-    ("subscriptionExpiredTimeout", "not served yet"),
+    (
+        "subscriptionExpiredTimeout",
+        "This feature is not supported yet.",
+    ),
     (
         "enableCalcFilterBitMap",
-        "SQL92 filters read the properties themselves",
+        "SQL92 filters read the message properties directly.",
     ),
     (
         "enableConsumeQueueExt",
-        "SQL92 filters read the properties themselves",
+        "SQL92 filters read the message properties directly.",
     ),
     (
         "timerCongestNumEachSlot",
-        "as many messages as come may be due at the same time",
+        "Any number of timer messages can be due at the same time.",
     ),
-    ("timerInterceptDelayLevel", "no broker reads this key"),
-    ("lockInStrictMode", "a queue is locked on its master"),
-    ("duplicationEnable", "no released broker reads this key"),
+    ("timerInterceptDelayLevel", "No broker reads this key."),
+    (
+        "lockInStrictMode",
+        "A queue is always locked on its master.",
+    ),
+    ("duplicationEnable", "No released broker reads this key."),
     (
         "haFlowControlEnable",
-        "catching up is always limited; see haCatchUpBytesPerSecond",
+        "The rate at which slaves catch up is always limited. See `haCatchUpBytesPerSecond`.",
     ),
-    ("maxHaTransferByteInSecond", "see haCatchUpBytesPerSecond"),
+    (
+        "maxHaTransferByteInSecond",
+        "See `haCatchUpBytesPerSecond`.",
+    ),
     (
         "autoDeleteUnusedStats",
-        "unused statistics cost nothing here",
+        "Unused statistics cost nothing here.",
     ),
-    ("metricsExporterType", "see httpPort"),
-    ("metricsPromExporterPort", "see httpPort"),
+    ("metricsExporterType", "See `httpPort`."),
+    ("metricsPromExporterPort", "See `httpPort`."),
     (
         "maxLiteRenewNumPerChannel",
-        "leases are renewed for as many messages as a client takes",
+        "Leases are renewed for all messages that a client has received.",
     ),
     (
         "maxSyncLiteSubscriptionRate",
-        "changes of subscriptions wait for a thread, and are refused if too many wait",
+        "Subscription changes are queued, and are rejected if too many are waiting.",
     ),
-    ("popPollingSize", "1024 consumers of a group may wait"),
+    (
+        "popPollingSize",
+        "Up to 1024 consumers of a group can wait for messages.",
+    ),
     (
         "reviveQueueNum",
-        "popped messages are in a topic of their own, see docs/pop.md",
+        "Popped messages are tracked in a topic of their own. See docs/pop.md.",
     ),
     (
         "enablePopBufferMerge",
-        "popped messages are in a topic of their own, see docs/pop.md",
+        "Popped messages are tracked in a topic of their own. See docs/pop.md.",
     ),
     (
         "popConsumerKVServiceEnable",
-        "popped messages are in a topic of their own, see docs/pop.md",
+        "Popped messages are tracked in a topic of their own. See docs/pop.md.",
     ),
-    ("storeType", "there is only one kind of store"),
-    ("brokerConfigPath", "the file is given with -c"),
-    ("authConfigPath", "users are in config/users.json"),
+    ("storeType", "There is only one kind of store."),
+    ("brokerConfigPath", "The config file is given with `-c`."),
+    ("authConfigPath", "Users are stored in config/users.json."),
     (
         "authenticationStrategy",
-        "every signature is checked, and permissions are remembered for sends",
+        "Every signature is checked, and permissions are cached for send requests.",
     ),
-    ("authorizationStrategy", "see authenticationStrategy"),
-    ("userCacheMaxNum", "all users are in memory"),
-    ("userCacheExpiredSecond", "all users are in memory"),
-    ("userCacheRefreshSecond", "all users are in memory"),
-    ("aclCacheMaxNum", "all users are in memory"),
-    ("aclCacheExpiredSecond", "all users are in memory"),
-    ("aclCacheRefreshSecond", "all users are in memory"),
+    ("authorizationStrategy", "See `authenticationStrategy`."),
+    ("userCacheMaxNum", "All users are kept in memory."),
+    ("userCacheExpiredSecond", "All users are kept in memory."),
+    ("userCacheRefreshSecond", "All users are kept in memory."),
+    ("aclCacheMaxNum", "All users are kept in memory."),
+    ("aclCacheExpiredSecond", "All users are kept in memory."),
+    ("aclCacheRefreshSecond", "All users are kept in memory."),
     (
         "statefulAuthenticationCacheMaxNum",
-        "see authenticationStrategy",
+        "See `authenticationStrategy`.",
     ),
     (
         "statefulAuthenticationCacheExpiredSecond",
-        "see authenticationStrategy",
+        "See `authenticationStrategy`.",
     ),
     (
         "statefulAuthorizationCacheMaxNum",
-        "see authenticationStrategy",
+        "See `authenticationStrategy`.",
     ),
     (
         "statefulAuthorizationCacheExpiredSecond",
-        "see authenticationStrategy",
+        "See `authenticationStrategy`.",
     ),
 ];
 
@@ -768,7 +854,7 @@ pub enum ConfigValueOrigin {
     Environment(String),
     /// An option of the command line.
     Flag(&'static str),
-    /// The body of request 25.
+    /// The body of an `UPDATE_BROKER_CONFIG` request.
     Request,
 }
 
@@ -806,16 +892,16 @@ pub enum ConfigError {
     /// The value has the wrong type.
     #[error("{from}: {key}={value}: expected {expected}")]
     Value {
-        /// The place where it was set.
+        /// Where the value was set.
         from: ConfigValueOrigin,
         /// The key.
         key: String,
         /// The value.
         value: String,
         /// A description of valid values.
-        expected: &'static str,
+        expected: String,
     },
-    /// An unknown key, if unknown keys are errors.
+    /// A key is unknown, and unknown keys are treated as errors.
     #[error("{0}")]
     Unknown(BrokerConfigWarning),
     /// The value has the right type but cannot be used.
@@ -823,9 +909,9 @@ pub enum ConfigError {
     Refused {
         /// The key.
         key: &'static str,
-        /// Its value.
+        /// The rejected value.
         value: String,
-        /// The reason.
+        /// Why the value cannot be used.
         reason: String,
     },
 }
@@ -833,24 +919,24 @@ pub enum ConfigError {
 /// Something in the configuration that the user should check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerConfigWarning {
-    /// The place where it was set.
+    /// Where the key was set.
     pub source: ConfigValueOrigin,
     /// The key as it was written.
     pub key: String,
     /// The most similar known key.
     pub similar_key: Option<&'static str>,
-    /// What a known key does instead of what was set.
+    /// For a known key, a message that says what happens instead of what was configured.
     pub actual_effect: Option<String>,
 }
 
 impl fmt::Display for BrokerConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(instead) = &self.actual_effect {
-            return write!(f, "{}: {instead}", self.source);
+        if let Some(effect) = &self.actual_effect {
+            return write!(f, "{}: {effect}", self.source);
         }
         write!(f, "{}: {}: unknown key, ignored", self.source, self.key)?;
         match self.similar_key {
-            Some(nearest) => write!(f, "; did you mean {nearest}?"),
+            Some(similar_key) => write!(f, "; did you mean {similar_key}?"),
             None => Ok(()),
         }
     }
@@ -859,7 +945,7 @@ impl fmt::Display for BrokerConfigWarning {
 /// The result of setting one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetConfigKeyOutcome {
-    /// The key was set. Contains its name.
+    /// The key was set. The field is its current name, even if it was set under an old one.
     Set(&'static str),
     /// Upstream knows the key, but it has no effect here.
     NotApplicable,
@@ -867,7 +953,7 @@ pub enum SetConfigKeyOutcome {
     Unknown,
 }
 
-/// The row of a key, also for old names.
+/// Finds the definition of a key by its current or its old name.
 pub fn find_key(name: &str) -> Option<&'static ConfigKeyDefinition<BrokerConfig>> {
     let name = RENAMED_KEYS
         .iter()
@@ -876,18 +962,19 @@ pub fn find_key(name: &str) -> Option<&'static ConfigKeyDefinition<BrokerConfig>
     KEYS.iter().find(|k| k.name == name)
 }
 
-/// The number of the line that sets this key, also under an old name; the last one if there are
-/// several.
+/// Returns the number of the last line that sets this key, under its current or its old name.
 pub fn line_of(text: &[u8], key: &str) -> Option<usize> {
     let properties = Properties::parse(text).ok()?;
     properties
         .iter()
-        .filter(|p| p.key == key || find_key(&p.key).is_some_and(|found| found.name == key))
+        .filter(|p| {
+            p.key == key || find_key(&p.key).is_some_and(|definition| definition.name == key)
+        })
         .map(|property| property.line)
         .last()
 }
 
-/// Keys whose values are moved into their range, as upstream does, instead of being refused.
+/// Keys whose values are clamped to their range, as upstream does, instead of being rejected.
 pub const CLAMPED_KEYS: &[&str] = &[
     "diskMaxUsedSpaceRatio",
     "diskSpaceCleanForciblyRatio",
@@ -895,32 +982,37 @@ pub const CLAMPED_KEYS: &[&str] = &[
     "timerPrecisionMs",
     "timerRollWindowSlot",
     "mappedFileSizeTimerLog",
-    // Upstream has no limit here, but no larger message fits into a frame, there either.
+    // Upstream has no limit for this key, but a larger message does not fit into its frames either.
     "maxMessageSize",
 ];
 
-/// Switches that are never off because their value cannot be read.
+/// Security switches. An invalid value is an error for these keys, instead of meaning `false`.
 const PROTECTION_KEYS: &[&str] = &["aclEnable", "authenticationEnabled", "authorizationEnabled"];
 
 impl ConfigKeyDefinition<BrokerConfig> {
-    /// What a wrong value means, or `None` if it is refused. Upstream silently uses the default,
-    /// and false for switches (`MixAll.properties2Object`), and existing files contain such values,
-    /// many with a comment behind them.
-    fn fallback_for(&self, wrong: &str) -> Option<String> {
+    /// Returns the value to use in place of an invalid one, or `None` if that must be rejected.
+    ///
+    /// Upstream silently uses the default, or `false` for a boolean (`MixAll.properties2Object`).
+    /// Existing files therefore contain invalid values, often because of a trailing comment.
+    fn fallback_for(&self, invalid_value: &str) -> Option<String> {
         if self.description.contains(EXTENSION_KEY_MARKER) || PROTECTION_KEYS.contains(&self.name) {
             return None;
         }
+
         let default = self.default_value();
         match self.type_name {
             "int" | "long" => Some(default),
             "boolean" => Some("false".to_owned()),
-            // Another port or flush mode than the one that was written would be a bad surprise.
-            _ => (wrong.split_whitespace().next() == Some(default.as_str())).then_some(default),
+            // Silently using a different port or flush mode would be dangerous, so fall back only
+            // if the first word of the value is the default anyway.
+            _ => (invalid_value.split_whitespace().next() == Some(default.as_str()))
+                .then_some(default),
         }
     }
 }
 
-/// This text is in the description of each key that upstream does not have.
+/// Marks a key that upstream does not have. The description of each such key must contain this
+/// text.
 const EXTENSION_KEY_MARKER: &str = "RocketCluster's own key";
 
 impl BrokerConfig {
@@ -936,26 +1028,9 @@ impl BrokerConfig {
         value: &str,
     ) -> Result<SetConfigKeyOutcome, ConfigError> {
         let Some(key) = find_key(name) else {
-            if let Some((key, harmless, reason)) =
-                UNSUPPORTED_KEYS.iter().find(|(k, ..)| *k == name)
-            {
-                let value = value.trim();
-                if value.is_empty() || value.eq_ignore_ascii_case(harmless) {
-                    return Ok(SetConfigKeyOutcome::NotApplicable);
-                }
-                return Err(ConfigError::Refused {
-                    key,
-                    value: value.to_owned(),
-                    reason: (*reason).to_owned(),
-                });
-            }
-            let known = NOT_APPLICABLE.iter().any(|(k, _)| *k == name) || TUNING.contains(&name);
-            return Ok(if known {
-                SetConfigKeyOutcome::NotApplicable
-            } else {
-                SetConfigKeyOutcome::Unknown
-            });
+            return check_ineffective_key(name, value);
         };
+
         if (key.set)(self, value.trim()) {
             Ok(SetConfigKeyOutcome::Set(key.name))
         } else {
@@ -963,7 +1038,7 @@ impl BrokerConfig {
                 from,
                 key: name.to_owned(),
                 value: value.to_owned(),
-                expected: key.valid_values,
+                expected: key.expected_value(),
             })
         }
     }
@@ -982,72 +1057,69 @@ impl BrokerConfig {
             path: path.to_owned(),
             source,
         })?;
+
         let mut warnings = Vec::new();
-        let mut at_default = Vec::new();
+        let mut at_upstream_default = Vec::new();
         for property in properties.iter() {
-            let from = ConfigValueOrigin::File(path.to_owned(), property.line);
-            let applied = self.set(from.clone(), &property.key, &property.value);
-            if let Err(ConfigError::Value {
-                key,
-                value,
-                expected,
-                ..
-            }) = &applied
-                && let Some(row) = find_key(key)
-                && let Some(used) = row.fallback_for(value)
-            {
-                (row.set)(self, &used);
-                let instead = format!(
-                    "{key}={value}: expected {expected}; {used} is used, as in Apache RocketMQ"
-                );
-                warnings.push(BrokerConfigWarning {
-                    source: from,
-                    key: key.clone(),
-                    similar_key: None,
-                    actual_effect: Some(instead),
-                });
-                continue;
-            }
-            if applied? != SetConfigKeyOutcome::Unknown {
-                continue;
-            }
-            if UPSTREAM_DEFAULTS.contains(&(property.key.as_str(), property.value.trim())) {
-                at_default.push(property);
-            } else if UPSTREAM_DEFAULTS
-                .iter()
-                .any(|(key, _)| *key == property.key)
-            {
-                warnings.push(BrokerConfigWarning {
-                    source: from,
-                    key: property.key.clone(),
-                    similar_key: None,
-                    actual_effect: Some(format!(
-                        "{}: this key of Apache's broker has no effect here",
-                        property.key
-                    )),
-                });
-            } else {
-                let known = KEYS
-                    .iter()
-                    .map(|k| k.name)
-                    .chain(NOT_APPLICABLE.iter().map(|(k, _)| *k));
-                warnings.push(BrokerConfigWarning {
-                    source: from,
-                    key: property.key.clone(),
-                    similar_key: properties::suggest_key(&property.key, known),
-                    actual_effect: None,
-                });
+            let origin = ConfigValueOrigin::File(path.to_owned(), property.line);
+            match self.set(origin.clone(), &property.key, &property.value) {
+                Ok(SetConfigKeyOutcome::Set(_) | SetConfigKeyOutcome::NotApplicable) => {}
+                Ok(SetConfigKeyOutcome::Unknown) => {
+                    if UPSTREAM_DEFAULTS.contains(&(property.key.as_str(), property.value.trim())) {
+                        at_upstream_default.push(property);
+                    } else {
+                        warnings.push(unknown_key_warning(origin, &property.key));
+                    }
+                }
+                Err(error) => warnings.push(self.use_fallback(error)?),
             }
         }
-        if let Some(first) = at_default.first() {
+
+        // Apache's broker writes all its defaults into the file, so they get a single warning.
+        if let Some(first) = at_upstream_default.first() {
+            let effect = format!(
+                "keys of Apache's broker that are set to their defaults have no effect here ({} in total, beginning with {})",
+                at_upstream_default.len(),
+                first.key
+            );
             warnings.push(BrokerConfigWarning {
                 source: ConfigValueOrigin::File(path.to_owned(), first.line),
                 key: first.key.clone(),
                 similar_key: None,
-                actual_effect: Some(format!("keys of Apache's broker that have their defaults and no effect here: {}, beginning with {}", at_default.len(), first.key)),
+                actual_effect: Some(effect),
             });
         }
         Ok(warnings)
+    }
+
+    /// Recovers from an invalid value in a file by using the value that upstream would use. Returns
+    /// a warning about that, or gives `error` back if the key has no such fallback.
+    fn use_fallback(&mut self, error: ConfigError) -> Result<BrokerConfigWarning, ConfigError> {
+        let ConfigError::Value {
+            from,
+            key,
+            value,
+            expected,
+        } = &error
+        else {
+            return Err(error);
+        };
+        let Some(definition) = find_key(key) else {
+            return Err(error);
+        };
+        let Some(fallback) = definition.fallback_for(value) else {
+            return Err(error);
+        };
+
+        (definition.set)(self, &fallback);
+        Ok(BrokerConfigWarning {
+            source: from.clone(),
+            key: key.clone(),
+            similar_key: None,
+            actual_effect: Some(format!(
+                "{key}={value}: expected {expected}; {fallback} is used, as in Apache RocketMQ"
+            )),
+        })
     }
 
     /// Applies `ROCKETMQ_<KEY>` variables.
@@ -1067,7 +1139,8 @@ impl BrokerConfig {
         Ok(())
     }
 
-    /// Whether the accounts of `plain_acl.yml` are in force. The users of 5.3 replace them.
+    /// Whether the accounts of `plain_acl.yml` are in effect. Enabling the users of 5.3 replaces
+    /// them.
     pub fn uses_plain_acl(&self) -> bool {
         self.acl_enable && !self.authentication_enabled
     }
@@ -1077,35 +1150,85 @@ impl BrokerConfig {
         KEYS.iter().map(|k| (k.name, k.value(self))).collect()
     }
 
-    /// All keys as properties text, for request 26 and for `-p`.
+    /// Formats all keys as properties, for `GET_BROKER_CONFIG` and for the option `-p`.
     pub fn to_properties(&self) -> String {
         let values = self.values();
         properties::write(values.iter().map(|(k, v)| (*k, v.as_str())))
     }
 
-    /// Moves values into their range where upstream does so, too. `-p` and request 26 show the
-    /// resulting values.
+    /// Clamps the values that upstream clamps too. `-p` and `GET_BROKER_CONFIG` show the resulting
+    /// values.
     pub fn clamp(&mut self) {
         for key in KEYS.iter().filter(|key| CLAMPED_KEYS.contains(&key.name)) {
             if let Some((value, low, high)) = key.out_of_range(self) {
                 (key.set)(self, &value.clamp(low, high).to_string());
             }
         }
-        // As upstream's `TimerMessageStore`.
-        let precisions = [1000, 500, 200].into_iter();
-        let lower = |precision: &i32| *precision <= self.timer_precision_ms;
-        self.timer_precision_ms = precisions.clone().find(lower).unwrap_or(100);
+
+        // Round down to a supported precision, as upstream's `TimerMessageStore` does.
+        self.timer_precision_ms = [1000, 500, 200]
+            .into_iter()
+            .find(|precision| *precision <= self.timer_precision_ms)
+            .unwrap_or(100);
     }
 }
 
-/// Largest chunk of the log that replication sends at once. A stock slave has a read buffer of 4
-/// MiB, which also has to hold the header (12 bytes, upstream `HAConnection.TRANSFER_HEADER_SIZE`).
+/// Classifies a key that is not in [`KEYS`]. Fails if its value enables an unsupported feature.
+fn check_ineffective_key(name: &str, value: &str) -> Result<SetConfigKeyOutcome, ConfigError> {
+    if let Some((key, accepted_value, reason)) =
+        UNSUPPORTED_KEYS.iter().find(|(key, ..)| *key == name)
+    {
+        let value = value.trim();
+        if value.is_empty() || value.eq_ignore_ascii_case(accepted_value) {
+            return Ok(SetConfigKeyOutcome::NotApplicable);
+        }
+        return Err(ConfigError::Refused {
+            key,
+            value: value.to_owned(),
+            reason: (*reason).to_owned(),
+        });
+    }
+
+    if NOT_APPLICABLE.iter().any(|(key, _)| *key == name) || TUNING.contains(&name) {
+        Ok(SetConfigKeyOutcome::NotApplicable)
+    } else {
+        Ok(SetConfigKeyOutcome::Unknown)
+    }
+}
+
+/// Builds the warning for an unknown key, which is either one of upstream's or perhaps misspelled.
+fn unknown_key_warning(source: ConfigValueOrigin, key: &str) -> BrokerConfigWarning {
+    if UPSTREAM_DEFAULTS.iter().any(|(name, _)| *name == key) {
+        return BrokerConfigWarning {
+            source,
+            key: key.to_owned(),
+            similar_key: None,
+            actual_effect: Some(format!(
+                "{key}: this key of Apache's broker has no effect here"
+            )),
+        };
+    }
+
+    let known_keys = KEYS
+        .iter()
+        .map(|definition| definition.name)
+        .chain(NOT_APPLICABLE.iter().map(|(name, _)| *name));
+    BrokerConfigWarning {
+        source,
+        key: key.to_owned(),
+        similar_key: properties::suggest_key(key, known_keys),
+        actual_effect: None,
+    }
+}
+
+/// The largest chunk of the log that replication sends at once. Apache's slaves have a 4 MiB read
+/// buffer, which must also hold the 12-byte header (upstream `HAConnection.TRANSFER_HEADER_SIZE`).
 pub const MAX_HA_CHUNK: u32 = (4 << 20) - 12;
 
 /// Largest frame of the protocol.
 const MAX_FRAME_BYTES: i32 = 16 * 1024 * 1024;
 
-/// More queues than any topic can use.
+/// An upper bound for the number of queues, far above what any topic needs.
 pub const MAX_QUEUES_PER_TOPIC: i64 = 65_536;
 
 /// Parses hours of the day such as `04;16`.
@@ -1147,52 +1270,49 @@ pub fn merge_file<'a>(
     text: &[u8],
     changes: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Result<String, properties::PropertiesParseError> {
-    let written = Properties::parse(text)?;
+    let original = Properties::parse(text)?;
     let mut lines: Vec<String> = match std::str::from_utf8(text) {
         Ok(text) => text.lines().map(str::to_owned).collect(),
         // Characters that Java reads as ISO-8859-1 are written as escapes, which mean the same in
         // both encodings.
-        Err(_) => properties::write(written.iter().map(|p| (p.key.as_str(), p.value.as_str())))
+        Err(_) => properties::write(original.iter().map(|p| (p.key.as_str(), p.value.as_str())))
             .lines()
             .map(str::to_owned)
             .collect(),
     };
-    let written = Properties::parse(lines.join("\n").as_bytes())?;
+
+    // Parse again, so that the line numbers refer to `lines`.
+    let entries = Properties::parse(lines.join("\n").as_bytes())?;
     for (key, value) in changes {
         let line = properties::write([(key, value)]).trim_end().to_owned();
-        let same = |name: &str| {
+        let is_same_key = |name: &str| {
             name == key
                 || RENAMED_KEYS
                     .iter()
                     .any(|(old, new)| *old == name && *new == key)
         };
-        match written.iter().filter(|p| same(&p.key)).last() {
-            Some(property) => {
-                let at = property.line - 1;
-                // If the value had several lines, the others become empty.
-                let mut last = at;
-                while last + 1 < lines.len()
-                    && lines[last]
-                        .bytes()
-                        .rev()
-                        .take_while(|b| *b == b'\\')
-                        .count()
-                        % 2
-                        == 1
-                {
-                    last += 1;
-                }
-                for continuation in &mut lines[at + 1..=last] {
-                    continuation.clear();
-                }
-                lines[at] = line;
-            }
+        match entries.iter().filter(|p| is_same_key(&p.key)).last() {
+            Some(property) => replace_entry(&mut lines, property.line - 1, line),
             None => lines.push(line),
         }
     }
+
     let mut merged = lines.join("\n");
     merged.push('\n');
     Ok(merged)
+}
+
+/// Replaces the entry that begins at `lines[first]`. Its continuation lines are emptied rather than
+/// removed, so that the other entries keep their line numbers.
+fn replace_entry(lines: &mut [String], first: usize, new_line: String) {
+    let mut last = first;
+    while last + 1 < lines.len() && properties::ends_with_odd_backslashes(&lines[last]) {
+        last += 1;
+    }
+    for continuation in &mut lines[first + 1..=last] {
+        continuation.clear();
+    }
+    lines[first] = new_line;
 }
 
 fn default_broker_name() -> String {

@@ -15,10 +15,10 @@ use crate::system_properties::{self, JvmOptionsError, JvmSystemProperties};
 /// Why a command line cannot start a server.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandLineError {
-    /// It needs a shell, or is that of another program.
+    /// The command needs a shell, or starts a different program.
     #[error(transparent)]
     StartCommand(#[from] StartCommandError),
-    /// It has JVM options that cannot be read.
+    /// The JVM options cannot be parsed.
     #[error(transparent)]
     JvmOptions(#[from] JvmOptionsError),
 }
@@ -30,11 +30,12 @@ pub struct ParsedJavaLauncherArgs {
     pub args: Vec<OsString>,
     /// A sentence for each argument without effect.
     pub warnings: Vec<String>,
-    /// The `-D` options of the environment and of the command line, which wins.
+    /// The `-D` options from the environment and the command line. The command line takes
+    /// precedence.
     pub properties: JvmSystemProperties,
     /// Whether upstream would run its proxy.
     pub is_proxy_enabled: bool,
-    /// The file of that proxy, if an option names one.
+    /// The proxy's config file, if an option names one.
     pub proxy_config: Option<PathBuf>,
     /// The start script that the line names.
     pub script: Option<&'static str>,
@@ -43,27 +44,82 @@ pub struct ParsedJavaLauncherArgs {
 }
 
 impl ParsedJavaLauncherArgs {
-    /// Checks that the line names no start script but one of `own`.
+    /// Checks that the command line names either no start script, or one of `allowed_scripts`.
     ///
     /// # Errors
     ///
     /// [`StartCommandError::OtherProgram`].
-    pub fn expect_script(self, own: &[&str]) -> Result<Self, CommandLineError> {
-        match self.script.filter(|script| !own.contains(script)) {
+    pub fn expect_script(self, allowed_scripts: &[&str]) -> Result<Self, CommandLineError> {
+        match self
+            .script
+            .filter(|script| !allowed_scripts.contains(script))
+        {
             Some(script) => Err(StartCommandError::OtherProgram { script }.into()),
             None => Ok(self),
         }
     }
+
+    /// Handles one argument. An option that has a value takes it from `remaining`.
+    fn add_argument(
+        &mut self,
+        word: OsString,
+        remaining: &mut impl Iterator<Item = OsString>,
+        variable: &impl Fn(&str) -> Option<String>,
+    ) -> Result<(), JvmOptionsError> {
+        // Options are ASCII; the bytes of values are kept unchanged.
+        let text = word.to_string_lossy().into_owned();
+        let is_one_of = |options: &[&str]| options.contains(&text.as_str());
+
+        if is_one_of(FILE_OPTIONS) || is_one_of(BROKER_CONFIG_OPTIONS) {
+            self.args.push("-c".into());
+            self.args
+                .extend(remaining.next().map(|file| path(file, variable)));
+        } else if is_one_of(ADDRESS_OPTIONS) {
+            self.args.push(word);
+            self.args.extend(remaining.next().map(unquoted));
+        } else if text == "--enable-proxy" {
+            self.is_proxy_enabled = true;
+        } else if is_one_of(PROXY_OPTIONS) {
+            let value = remaining.next().unwrap_or_default();
+            self.is_proxy_enabled = true;
+            if is_one_of(&["-pc", "--proxyConfigPath"]) {
+                self.proxy_config = Some(path(value, variable).into());
+            } else {
+                self.proxy_mode = Some(unquoted(value).to_string_lossy().into_owned());
+            }
+        } else if self.properties.add("command line", &text)? {
+            // The argument was a system property that takes effect.
+        } else if is_jvm_option(&text) {
+            if is_one_of(JVM_OPTIONS_WITH_VALUE) {
+                remaining.next();
+            }
+            self.warnings.push(format!(
+                "{text} is an option for a JVM and has no effect here"
+            ));
+        } else if text.starts_with('-') && text.len() > 1 {
+            self.args.push(word);
+        } else if let Some((key, _)) = text.split_once('=').filter(|(key, _)| is_key(key)) {
+            self.warnings.push(format!(
+"{text} is not an option and has no effect: write it into the file given with -c, or set {}",
+crate::properties::environment_name(key)
+));
+        } else if !text.trim().is_empty() {
+            self.warnings
+                .push(format!("{text} is not an option and has no effect"));
+        }
+        Ok(())
+    }
 }
 
-/// The words for start scripts that the entry point of Apache's image knows since 5.0.
+/// The aliases for start scripts that the entry point of Apache's image accepts since 5.0.
 const SCRIPT_ALIASES: [(&str, &str); 3] = [
     ("nameserver", "mqnamesrv"),
     ("controller", "mqcontroller"),
     ("broker", "mqbroker"),
 ];
-/// Options that are followed by a value.
+/// The options that name the config file.
 const FILE_OPTIONS: &[&str] = &["-c", "--configFile"];
+/// The options that list the name servers.
 const ADDRESS_OPTIONS: &[&str] = &["-n", "--namesrvAddr"];
 /// Long options, which Apache's servers also accept with a single dash.
 const LONG: &[&str] = &[
@@ -73,16 +129,16 @@ const LONG: &[&str] = &[
     "printImportantConfig",
     "help",
 ];
-/// Options of Apache's proxy, which can run a broker, for the broker's file.
+/// The options with which Apache's proxy, which can embed a broker, names the broker's config file.
 const BROKER_CONFIG_OPTIONS: &[&str] = &["-bc", "--brokerConfigPath"];
-/// Options only for the proxy: its file, and its mode.
+/// The options that apply only to the proxy: its config file and its mode.
 const PROXY_OPTIONS: &[&str] = &["-pc", "--proxyConfigPath", "-pm", "--proxyMode"];
 const JVM_OPTION_PREFIXES: &[&str] = &["-X", "-D", "-javaagent", "-agent", "-ea", "-verbose"];
 const JVM_FLAGS: &[&str] = &["-server", "-client"];
 const JVM_OPTIONS_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
 
-/// Splits the arguments of a command line, beginning with the program's name. `variable` reads the
-/// environment.
+/// Parses a command line, whose first word is the program's name. `variable` reads an environment
+/// variable.
 ///
 /// # Errors
 ///
@@ -98,74 +154,45 @@ pub fn read(
         warnings,
         ..ParsedJavaLauncherArgs::default()
     };
+
+    // Find the start script, which may have an alias or be wrapped in a shell command.
     let mut words = Vec::from_iter(words);
     if let Some(first) = words.get_mut(1)
         && let Some((_, script)) = SCRIPT_ALIASES.iter().find(|(alias, _)| first == alias)
     {
         *first = script.into();
     }
-    let mut words = start_command::unwrap(words, &variable)?.into_iter();
-    line.args.extend(words.next());
+    let mut command = start_command::unwrap(words, &variable)?.into_iter();
+    line.args.extend(command.next());
     line.script = line
         .args
         .first()
         .and_then(|name| start_command::script(name));
     line.is_proxy_enabled = line.script == Some("mqproxy");
-    let mut words = words
+
+    let mut arguments = command
         .flat_map(split_options)
         .map(with_two_dashes)
-        .flat_map(split)
-        .peekable();
-    while let Some(word) = words.next() {
-        // Options are ASCII; the bytes of values are kept unchanged.
-        let text = word.to_string_lossy().into_owned();
-        let is = |options: &[&str]| options.contains(&text.as_str());
-        let begins = |options: &[&str]| options.iter().any(|option| text.starts_with(option));
-        if is(FILE_OPTIONS) || is(BROKER_CONFIG_OPTIONS) {
-            line.args.push("-c".into());
-            line.args
-                .extend(words.next().map(|file| path(file, &variable)));
-        } else if is(ADDRESS_OPTIONS) {
-            line.args.push(word);
-            line.args.extend(words.next().map(unquoted));
-        } else if text == "--enable-proxy" {
-            line.is_proxy_enabled = true;
-        } else if is(PROXY_OPTIONS) {
-            let value = words.next().unwrap_or_default();
-            line.is_proxy_enabled = true;
-            if is(&["-pc", "--proxyConfigPath"]) {
-                line.proxy_config = Some(path(value, &variable).into());
-            } else {
-                line.proxy_mode = Some(unquoted(value).to_string_lossy().into_owned());
-            }
-        } else if line.properties.add("command line", &text)? {
-            continue;
-        } else if begins(JVM_OPTION_PREFIXES) || is(JVM_FLAGS) || is(JVM_OPTIONS_WITH_VALUE) {
-            if is(JVM_OPTIONS_WITH_VALUE) {
-                words.next();
-            }
-            line.warnings.push(format!(
-                "{text} is an option for a JVM and has no effect here"
-            ));
-        } else if text.starts_with('-') && text.len() > 1 {
-            line.args.push(word);
-        } else if let Some((key, _)) = text.split_once('=').filter(|(key, _)| is_key(key)) {
-            line.warnings.push(format!(
-                "{text} is not an option and has no effect: write it into the file given with -c, or set {}",
-                crate::properties::environment_name(key)
-            ));
-        } else if !text.trim().is_empty() {
-            line.warnings
-                .push(format!("{text} is not an option and has no effect"));
-        }
+        .flat_map(split_option_value);
+    while let Some(word) = arguments.next() {
+        line.add_argument(word, &mut arguments, &variable)?;
     }
     Ok(line)
+}
+
+fn is_jvm_option(text: &str) -> bool {
+    JVM_OPTION_PREFIXES
+        .iter()
+        .any(|prefix| text.starts_with(prefix))
+        || JVM_FLAGS.contains(&text)
+        || JVM_OPTIONS_WITH_VALUE.contains(&text)
 }
 
 fn is_key(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric())
 }
 
+/// Splits an argument that contains several options.
 fn split_options(word: OsString) -> Vec<OsString> {
     match word
         .to_str()
@@ -194,27 +221,27 @@ fn with_two_dashes(word: OsString) -> OsString {
     long
 }
 
-/// Splits an argument such as `-n "a:9876"`, which lists in YAML often contain. Apache's scripts
-/// split it, too.
-fn split(word: OsString) -> Vec<OsString> {
-    word.to_str()
-        .and_then(|text| {
-            let (option, value) = text
-                .split_once('=')
-                .filter(|(option, _)| PROXY_OPTIONS.contains(option))
-                .or_else(|| text.trim().split_once(char::is_whitespace))?;
-            let known = [
-                FILE_OPTIONS,
-                ADDRESS_OPTIONS,
-                BROKER_CONFIG_OPTIONS,
-                PROXY_OPTIONS,
-            ];
-            known
-                .concat()
-                .contains(&option)
-                .then(|| vec![option.into(), value.trim().into()])
-        })
-        .unwrap_or_else(|| vec![word])
+/// Splits an argument that contains both an option and its value, such as `-n "a:9876"`. YAML lists
+/// often have such arguments, and Apache's scripts split them too.
+fn split_option_value(word: OsString) -> Vec<OsString> {
+    let parts = word.to_str().and_then(|text| {
+        text.split_once('=')
+            .filter(|(option, _)| PROXY_OPTIONS.contains(option))
+            .or_else(|| text.trim().split_once(char::is_whitespace))
+    });
+
+    let options_with_value = [
+        FILE_OPTIONS,
+        ADDRESS_OPTIONS,
+        BROKER_CONFIG_OPTIONS,
+        PROXY_OPTIONS,
+    ];
+    if let Some((option, value)) = parts
+        && options_with_value.concat().contains(&option)
+    {
+        return vec![option.into(), value.trim().into()];
+    }
+    vec![word]
 }
 
 /// Removes quotes that no shell has removed.
@@ -230,19 +257,20 @@ fn unquoted(word: OsString) -> OsString {
         .into()
 }
 
-/// The path of a file. `file://`, `~` and environment variables are replaced, if no shell has done
-/// that.
+/// Resolves a file argument as a shell would have: removes quotes and `file://`, and expands `~`
+/// and environment variables.
 fn path(word: OsString, variable: &impl Fn(&str) -> Option<String>) -> OsString {
     let word = unquoted(word);
     let Some(text) = word.to_str() else {
         return word;
     };
     let text = text.strip_prefix("file://").unwrap_or(text);
-    match variable("HOME").filter(|_| text == "~" || text.starts_with("~/")) {
-        Some(home) => home + &start_command::expand(&text[1..], variable),
-        None => start_command::expand(text, variable),
-    }
-    .into()
+    let is_below_home = text == "~" || text.starts_with("~/");
+    let expanded = match variable("HOME") {
+        Some(home) if is_below_home => home + &start_command::expand(&text[1..], variable),
+        _ => start_command::expand(text, variable),
+    };
+    expanded.into()
 }
 
 #[cfg(test)]

@@ -1,19 +1,22 @@
-//! Typed configuration keys. Each server declares one table of them, which serves for reading
-//! files, for `-p`, for the documentation, and for requests that read or update the configuration.
+//! Typed configuration keys. Each server declares one table of keys, which is used to read files,
+//! to print the configuration (`-p`), to generate the documentation, and to serve the requests that
+//! read or update the configuration.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// The range of `electionTimeoutMs`. The shortest lease is a quarter of it, and must outlast two
-/// heartbeats.
+/// The minimum of `electionTimeoutMs`. The shortest lease is a quarter of that timeout, and must
+/// outlast two heartbeats.
 pub const MIN_ELECTION_TIMEOUT_MS: i64 = 1_000;
-/// See [`MIN_ELECTION_TIMEOUT_MS`].
+/// The maximum of `electionTimeoutMs`.
 pub const MAX_ELECTION_TIMEOUT_MS: i64 = 600_000;
 
-/// A type of a key's value.
+/// A type that the value of a key can have.
 pub(crate) trait ConfigValue: Sized {
+    /// The name of the type in the documentation.
     const TYPE: &'static str;
+    /// A description of the valid values, for error messages.
     const EXPECTED: &'static str;
     fn read(text: &str) -> Option<Self>;
     fn show(&self) -> String;
@@ -42,7 +45,7 @@ impl ConfigValue for bool {
 
 impl ConfigValue for i32 {
     const TYPE: &'static str = "int";
-    const EXPECTED: &'static str = "a whole number of 32 bits";
+    const EXPECTED: &'static str = "a whole number";
     fn read(text: &str) -> Option<Self> {
         text.parse().ok()
     }
@@ -56,7 +59,7 @@ impl ConfigValue for i32 {
 
 impl ConfigValue for i64 {
     const TYPE: &'static str = "long";
-    const EXPECTED: &'static str = "a whole number of 64 bits";
+    const EXPECTED: &'static str = "a whole number";
     fn read(text: &str) -> Option<Self> {
         text.parse().ok()
     }
@@ -92,7 +95,7 @@ impl ConfigValue for String {
 
 impl ConfigValue for u64 {
     const TYPE: &'static str = "long";
-    const EXPECTED: &'static str = "a whole number, 0 or more";
+    const EXPECTED: &'static str = "a non-negative whole number";
     fn read(text: &str) -> Option<Self> {
         text.parse().ok()
     }
@@ -112,11 +115,11 @@ impl ConfigValue for PathBuf {
     }
 }
 
-/// A text that nobody may see. It is shown as `******`.
+/// A secret string, which is displayed as `******`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct RedactedString(pub String);
 
-/// Stands for a secret in everything that is shown.
+/// The placeholder that is displayed instead of a secret.
 pub const REDACTED: &str = "******";
 
 impl fmt::Debug for RedactedString {
@@ -142,11 +145,12 @@ impl ConfigValue for RedactedString {
 /// When a new value takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigKeyMutability {
-    /// After a restart, because the key is read only at the start.
+    /// The value takes effect after a restart, because the key is read only at startup.
     AtStart,
-    /// At once; a request can change it.
+    /// A request can change the value, and it takes effect immediately.
     Dynamic,
-    /// At once, but only a super user can change it: it decides where clients and servers connect.
+    /// The value takes effect immediately, but only a super user can change it, because it decides
+    /// where clients and servers connect.
     Privileged,
 }
 
@@ -157,15 +161,18 @@ pub struct ConfigKeyDefinition<C> {
     pub name: &'static str,
     /// `int`, `long`, `boolean`, `string`, `enum`, `port`.
     pub type_name: &'static str,
-    /// A description of valid values.
+    /// A description of the values of the key's type. Error messages use the more specific
+    /// [`Self::expected_value`].
     pub valid_values: &'static str,
+    /// The unit of a number, in the plural, such as `hours`.
+    pub unit: Option<&'static str>,
     /// When a new value takes effect.
     pub mutability: ConfigKeyMutability,
-    /// Shown by `-m`.
+    /// Whether the option `-m` prints this key.
     pub is_important_field: bool,
     /// What the key does.
     pub description: &'static str,
-    /// The lowest and the highest valid value. Every number has them, but for ports.
+    /// The lowest and the highest valid value, for numbers whose range is checked.
     pub range: Option<(i64, i64)>,
     pub(crate) get_number: fn(&C) -> Option<i64>,
     pub(crate) get: fn(&C) -> String,
@@ -176,9 +183,13 @@ pub(crate) const fn bounds(range: RangeInclusive<i64>) -> (i64, i64) {
     (*range.start(), *range.end())
 }
 
+/// Declares a config struct, its `Default`, and the table `KEYS`.
+///
+/// Each row has the key's mutability, optionally `important`, its name, and its field with type and
+/// default. A number may have a `=> range` and a `unit:`. The description for users comes last.
 macro_rules! keys {
     ($config:ident { $($(#[$doc:meta])* $extra:ident: $extra_type:ty,)* }
-     $( $change:ident $($important:ident)? $name:literal $field:ident: $type:ty = $default:expr $(=> $range:expr)?, $meaning:literal; )*) => {
+     $( $change:ident $($important:ident)? $name:literal $field:ident: $type:ty = $default:expr $(=> $range:expr)?, $(unit: $unit:literal,)? $meaning:literal; )*) => {
         /// The values of all keys that have an effect, as they were set.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct $config {
@@ -197,6 +208,7 @@ macro_rules! keys {
             name: $name,
             type_name: <$type as ConfigValue>::TYPE,
             valid_values: <$type as ConfigValue>::EXPECTED,
+            unit: keys!(@unit $($unit)?),
             mutability: ConfigKeyMutability::$change,
             is_important_field: false $(|| keys!(@$important))?,
             description: $meaning,
@@ -210,6 +222,8 @@ macro_rules! keys {
         }, )* ];
     };
     (@important) => { true };
+    (@unit) => { None };
+    (@unit $unit:literal) => { Some($unit) };
     (@range) => { None };
     (@range $range:expr) => { Some($crate::key::bounds($range)) };
 }
@@ -217,7 +231,26 @@ macro_rules! keys {
 pub(crate) use keys;
 
 impl<C: Default> ConfigKeyDefinition<C> {
-    /// The value, the lowest and the highest valid value, if the value is not between them.
+    /// Describes the values that this key accepts, for an error message. For example: "a whole
+    /// number of hours from 1 to 2147483647, such as 72".
+    pub fn expected_value(&self) -> String {
+        let unit = match self.unit {
+            Some(unit) => format!(" of {unit}"),
+            None => String::new(),
+        };
+        let range = match self.range {
+            Some((low, i64::MAX)) => format!(" ({low} or more)"),
+            Some((low, high)) => format!(" from {low} to {high}"),
+            None => String::new(),
+        };
+        let example = match self.type_name {
+            "int" | "long" => format!(", such as {}", self.default_value()),
+            _ => String::new(),
+        };
+        format!("{}{unit}{range}{example}", self.valid_values)
+    }
+
+    /// Returns `(value, lowest, highest)` if the key's value in `config` is outside its range.
     pub fn out_of_range(&self, config: &C) -> Option<(i64, i64, i64)> {
         let (low, high) = self.range?;
         let value = (self.get_number)(config)?;

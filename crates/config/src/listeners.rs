@@ -1,5 +1,5 @@
-//! The key `externalListeners`: more ports for clients that reach the brokers at other addresses
-//! than the registered ones, or that need another TLS mode.
+//! The key `externalListeners`, which opens additional ports for clients that cannot use the
+//! brokers' registered addresses, or that need a different TLS mode.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,13 +9,13 @@ use crate::key::ConfigValue;
 /// One entry, written as `name=public,port=20911,grpcPort=20912,tls=enforcing`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExternalListener {
-    /// Selects its addresses in the name servers.
+    /// The name under which the name servers store the listener's addresses.
     pub name: String,
-    /// The remoting port; 0: none. A broker's VIP channel port is two below it.
+    /// The remoting port, or 0 if there is none. A broker's VIP channel port is two below it.
     pub port: u16,
-    /// A broker's port for gRPC; 0: none.
+    /// A broker's gRPC port, or 0 if there is none.
     pub grpc_port: u16,
-    /// Whether clients without TLS are refused; `None`: as `tls.server.mode` says.
+    /// Whether clients without TLS are rejected. If this is `None`, `tls.server.mode` decides.
     pub requires_tls: Option<bool>,
 }
 
@@ -36,6 +36,7 @@ impl ExternalListener {
                 _ => return None,
             }
         }
+
         let name = &listener.name;
         let is_named = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric());
         (is_named && (listener.port != 0 || listener.grpc_port != 0)).then_some(listener)
@@ -63,14 +64,15 @@ impl fmt::Display for ExternalListener {
 pub struct ExternalListeners(pub Vec<ExternalListener>);
 
 impl ExternalListeners {
-    /// `None` if an entry is malformed, or two have the same name.
+    /// Parses the value of the key. Returns `None` if an entry is malformed or a name is used
+    /// twice.
     pub fn parse(text: &str) -> Option<Self> {
         let entries = text.split(';').filter(|entry| !entry.trim().is_empty());
-        let all: Vec<_> = entries
+        let listeners: Vec<_> = entries
             .map(ExternalListener::parse)
             .collect::<Option<_>>()?;
-        let names = BTreeSet::from_iter(all.iter().map(|listener| &listener.name));
-        (names.len() == all.len()).then_some(Self(all))
+        let names = BTreeSet::from_iter(listeners.iter().map(|listener| &listener.name));
+        (names.len() == listeners.len()).then_some(Self(listeners))
     }
 }
 
@@ -82,7 +84,7 @@ impl fmt::Display for ExternalListeners {
 
 impl ConfigValue for ExternalListeners {
     const TYPE: &'static str = "string";
-    const EXPECTED: &'static str = "entries such as name=public,port=20911,tls=enforcing with different names, separated by `;`";
+    const EXPECTED: &'static str = "a list of uniquely named listeners such as name=public,port=20911,tls=enforcing, separated by `;`";
 
     fn read(text: &str) -> Option<Self> {
         Self::parse(text)

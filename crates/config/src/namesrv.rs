@@ -1,6 +1,7 @@
 //! The configuration of a name server: the keys of upstream's `NamesrvConfig` and
-//! `NettyServerConfig` that have an effect here, and our own key `httpPort`. An environment
-//! variable can set every key. Order: defaults < file < environment < flag.
+//! `NettyServerConfig` that have an effect here, and our own key `httpPort`. Every key can also be
+//! set by an environment variable. A command-line option overrides the environment, which overrides
+//! the file, which overrides the defaults.
 //!
 //! An unknown key causes a warning that names the most similar known key. A value of the wrong type
 //! is an error with file, line and key.
@@ -48,7 +49,7 @@ pub const IGNORED_KEYS: &[&str] = &[
     "configHash",
 ];
 
-/// The one port that upstream does not have.
+/// The key of the HTTP port, which upstream does not have.
 const HTTP_PORT: &str = "httpPort";
 
 /// Keys that UPDATE_NAMESRV_CONFIG (318) must not change: they are used only at start.
@@ -76,7 +77,7 @@ pub struct InvalidConfigValue {
     /// The key's name as it is written in a file.
     pub key: &'static str,
     /// Description of what would have been accepted.
-    pub expected: &'static str,
+    pub expected: String,
     /// The rejected text.
     pub found: String,
 }
@@ -88,7 +89,9 @@ pub enum ConfigUpdateError {
     #[error("Can not update config in black list.")]
     BlackListed,
     /// This key cannot change while the server runs.
-    #[error("{0} takes effect only at start: change the file and restart the name server")]
+    #[error(
+        "{0} takes effect only at startup: change it in the config file and restart the name server"
+    )]
     Static(String),
     /// A key does not accept its value.
     #[error(transparent)]
@@ -97,49 +100,67 @@ pub enum ConfigUpdateError {
 
 keys! {
     NamesrvConfig {
-        /// Hash of the file that this was loaded from; empty without a file. It cannot be set.
+        /// The hash of the config file, or empty if there is no file. It cannot be set by a key.
         config_hash: String,
-        /// The user did not set `httpPort`, so the port is released if another server needs it.
+        /// Whether `httpPort` was left unset, in which case the port is released if another server
+        /// needs it.
         http_port_by_default: bool,
         /// TLS settings from the command line; they override `tlsConfigFile`.
         tls_options: Vec<(String, String)>,
     }
 
-    Dynamic "rocketmqHome" rocketmq_home: String = String::new(), "Default: `$ROCKETMQ_HOME`, or empty. Only reported: no file is read from there.";
-    AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "Address to listen on. Default: 0.0.0.0, every address of the machine, IPv6 included.";
-    AtStart "listenPort" listen_port: u16 = 9876, "Default: 9876.";
-    AtStart "httpPort" http_port: u16 = 19_876, "Port of probes and metrics; 0 = off. Default: 19876, unless another server uses or needs that port. (9877 is often the port of a second name server.)";
-    AtStart "externalListeners" external_listeners: ExternalListeners = ExternalListeners::default(), "More ports, for clients that cannot reach the brokers' own addresses: `name=public,port=20911,tls=enforcing;…`. Their responses have the addresses of the KV namespace `EXTERNAL_ADDRESSES` (docs/grpc.md). Default: none.";
-    AtStart "proxyProtocolTrustedAddresses" proxy_protocol_trusted_addresses: String = String::new(), "Addresses and networks of load balancers, separated by `,`. Only their PROXY protocol headers count as the client's address. Default: none.";
-    Dynamic "tlsConfigFile" tls_config_file: String = String::new(), "File with the settings of TLS under upstream's names (`tls.server.mode` and others). Default: `/etc/rocketmq/tls.properties` if it exists.";
-    Dynamic "kvConfigPath" kv_config_path: PathBuf = home().join(KV_CONFIG), "File of the KV tables. Default: `~/namesrv/kvConfig.json`.";
-    Dynamic "configStorePath" config_store_path: PathBuf = home().join(CONFIG_STORE), "File to which request 318 writes its changes when the name server was started without `-c`. Default: `~/namesrv/namesrv.properties`.";
-    Dynamic "configBlackList" config_black_list: String = String::new(), "More keys that request 318 must not change, separated by `;`. Default: none.";
-    AtStart "enableNamespaceV2" enable_namespace_v2: bool = false, "A client with a `namespaceV2` gets the route of `namespace%topic`. Set it on the brokers, too. Default: false.";
-    Dynamic "orderMessageEnable" order_message_enable: bool = false, "Include `orderTopicConf` in routes. Default: false.";
-    Dynamic "returnOrderTopicConfigToBroker" return_order_topic_config_to_broker: bool = true, "Include the order topics in answers to registrations. Default: true.";
-    Dynamic "scanNotActiveBrokerInterval" scan_not_active_broker_interval: u64 = 5_000, "Interval in ms of the search for brokers that have stopped sending. Default: 5000.";
-    Dynamic "unRegisterBrokerQueueCapacity" un_register_broker_queue_capacity: u64 = 3_000, "Limit of unregistrations that wait for the next batch. Default: 3000.";
-    Dynamic "supportActingMaster" support_acting_master: bool = false, "Show the slave with the smallest id as master while a group has no master. Default: false.";
-    Dynamic "enableAllTopicList" enable_all_topic_list: bool = true, "Serve request 206 (all topics). Default: true.";
-    Dynamic "enableTopicList" enable_topic_list: bool = true, "Serve the other requests for topic lists. Default: true.";
-    Dynamic "notifyMinBrokerIdChanged" notify_min_broker_id_changed: bool = false, "Notify the members of a group (905) when its smallest broker id changes. Default: false.";
-    Dynamic "needWaitForService" need_wait_for_service: bool = false, "Refuse requests for routes during the first `waitSecondsForService` seconds. Default: false.";
-    Dynamic "waitSecondsForService" wait_seconds_for_service: u64 = 45, "Seconds; see `needWaitForService`. Default: 45.";
-    Dynamic "deleteTopicWithBrokerRegistration" delete_topic_with_broker_registration: bool = false, "A full registration also removes the broker's topics that it does not contain. Default: false.";
-    AtStart "serverChannelMaxIdleTimeSeconds" server_channel_max_idle_time_seconds: u64 = 120, "A connection without traffic is closed after this many seconds. Default: 120.";
-    AtStart "maxConnections" max_connections: u64 = 16_384, "Limit of open connections; further ones are closed at once. Default: 16384.";
-    Dynamic "maxBrokers" max_brokers: u64 = 10_000, "Limit of registered brokers, and of their names; a further one is refused. Default: 10000.";
-    Dynamic "maxRoutes" max_routes: u64 = 5_000_000, "Limit of pairs of a topic and a broker group; further ones get no route. Default: 5000000.";
-    AtStart "enableControllerInNamesrv" enable_controller_in_namesrv: bool = false, "The name servers of `controllerDLegerPeers` elect the masters of brokers with `enableControllerMode`. Default: false.";
-    AtStart "controllerDLegerGroup" controller_d_leger_group: String = String::new(), "Name of the controller, the same on all of its name servers. Default: none.";
-    AtStart "controllerDLegerPeers" controller_d_leger_peers: String = String::new(), "The name servers of the controller, `n0-host:port;n1-host:port;n2-host:port`. Each listens on the port of its entry. Addresses may change later, ids may not. Default: none.";
-    AtStart "controllerDLegerSelfId" controller_d_leger_self_id: String = String::new(), "The id of this name server in `controllerDLegerPeers`. Default: none.";
-    AtStart "electionTimeoutMs" election_timeout_ms: u64 = 2_000, "Time in ms, 1000 to 600000, from which the controller's own limits follow: its leader has a lease of a quarter of it, and is replaced after a silence of two fifths. For the election of masters, the brokers' key of this name counts. Default: 2000.";
-    AtStart "controllerStorePath" controller_store_path: String = String::new(), "Directory of the controller's state. Default: `controller` beside the file `kvConfigPath`.";
-    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: RedactedString = RedactedString::default(), "The account of the brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`, or better the controller's own, which is derived from it (docs/security.md). The controller signs with it, and takes heartbeats and changes only from it. Default: none.";
-    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: RedactedString = RedactedString::default(), "A second account that the controller accepts, while the first one is changed. Default: none.";
+    Dynamic "rocketmqHome" rocketmq_home: String = String::new(), "The installation directory. The name server only reports this value, and reads no file from there. Default: `$ROCKETMQ_HOME`, or empty.";
+    AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "The local address to listen on. Default: 0.0.0.0, which means all addresses, including IPv6.";
+    AtStart "listenPort" listen_port: u16 = 9876, "The port that brokers and clients connect to. Default: 9876.";
+    AtStart "httpPort" http_port: u16 = 19_876, "The port for health probes and metrics, or 0 for none. Default: 19876, unless another server uses or needs that port. (The default is not 9877, because a second name server often uses that port.)";
+    AtStart "externalListeners" external_listeners: ExternalListeners = ExternalListeners::default(), "Additional ports for clients that cannot reach the brokers' own addresses, as `name=public,port=20911,tls=enforcing;…`. Responses on these ports contain the broker addresses from the KV namespace `EXTERNAL_ADDRESSES`. See docs/grpc.md. Default: none.";
+    AtStart "proxyProtocolTrustedAddresses" proxy_protocol_trusted_addresses: String = String::new(), "The addresses and networks of your load balancers, separated by commas. The name server takes a client's address from a PROXY protocol header only if one of them sent the header. Default: none.";
+    Dynamic "tlsConfigFile" tls_config_file: String = String::new(), "The file with the TLS settings, which have Apache RocketMQ's names, such as `tls.server.mode`. Default: `/etc/rocketmq/tls.properties`, if that file exists.";
+    Dynamic "kvConfigPath" kv_config_path: PathBuf = home().join(KV_CONFIG), "The file that stores the key-value (KV) tables. Default: `~/namesrv/kvConfig.json`.";
+    Dynamic "configStorePath" config_store_path: PathBuf = home().join(CONFIG_STORE), "The file that runtime changes are saved to if the name server was started without `-c`. Default: `~/namesrv/namesrv.properties`.";
+    Dynamic "configBlackList" config_black_list: String = String::new(), "Additional keys that must not be changed at runtime, separated by `;`. Default: none.";
+    AtStart "enableNamespaceV2" enable_namespace_v2: bool = false, "Gives a client that sets `namespaceV2` the route of `namespace%topic`. Set this on the brokers too. Default: false.";
+    Dynamic "orderMessageEnable" order_message_enable: bool = false, "Includes `orderTopicConf` in routes. Default: false.";
+    Dynamic "returnOrderTopicConfigToBroker" return_order_topic_config_to_broker: bool = true, "Includes the configuration of ordered topics in the response to a broker's registration. Default: true.";
+    Dynamic "scanNotActiveBrokerInterval" scan_not_active_broker_interval: u64 = 5_000, unit: "milliseconds", "The interval between checks for brokers that have stopped sending heartbeats, in milliseconds. Default: 5000.";
+    Dynamic "unRegisterBrokerQueueCapacity" un_register_broker_queue_capacity: u64 = 3_000, "The maximum number of broker unregistrations that can wait to be processed in the next batch. Default: 3000.";
+    Dynamic "supportActingMaster" support_acting_master: bool = false, "Presents the slave with the smallest id as the master while a broker group has no master. Default: false.";
+    Dynamic "enableAllTopicList" enable_all_topic_list: bool = true, "Serves the request that lists all topics (request code 206). Default: true.";
+    Dynamic "enableTopicList" enable_topic_list: bool = true, "Serves the requests for topic lists, other than the list of all topics. Default: true.";
+    Dynamic "notifyMinBrokerIdChanged" notify_min_broker_id_changed: bool = false, "Notifies the members of a broker group when its smallest broker id changes (request code 905). Default: false.";
+    Dynamic "needWaitForService" need_wait_for_service: bool = false, "Rejects route requests for the first `waitSecondsForService` seconds after startup. Default: false.";
+    Dynamic "waitSecondsForService" wait_seconds_for_service: u64 = 45, unit: "seconds", "With `needWaitForService`, how long route requests are rejected after startup, in seconds. Default: 45.";
+    Dynamic "deleteTopicWithBrokerRegistration" delete_topic_with_broker_registration: bool = false, "Removes a broker's topics from the routes if they are missing from its full registration. Default: false.";
+    AtStart "serverChannelMaxIdleTimeSeconds" server_channel_max_idle_time_seconds: u64 = 120, unit: "seconds", "How long a connection can be idle before the name server closes it, in seconds. Default: 120.";
+    AtStart "maxConnections" max_connections: u64 = 16_384, "The maximum number of open connections. Further connections are closed immediately. Default: 16384.";
+    Dynamic "maxBrokers" max_brokers: u64 = 10_000, "The maximum number of registered brokers, and also of broker names. Further brokers are rejected. Default: 10000.";
+    Dynamic "maxRoutes" max_routes: u64 = 5_000_000, "The maximum number of pairs of a topic and a broker group. Further pairs get no route. Default: 5000000.";
+    AtStart "enableControllerInNamesrv" enable_controller_in_namesrv: bool = false, "Runs the controller in this name server. The name servers in `controllerDLegerPeers` then elect the masters of the brokers that set `enableControllerMode`. Default: false.";
+    AtStart "controllerDLegerGroup" controller_d_leger_group: String = String::new(), "The name of the controller. It must be the same on all of the controller's name servers. Default: none.";
+    AtStart "controllerDLegerPeers" controller_d_leger_peers: String = String::new(), "The name servers that form the controller, as `n0-host:port;n1-host:port;n2-host:port`. Each of them listens on the port in its own entry. You can change the addresses later, but not the ids. Default: none.";
+    AtStart "controllerDLegerSelfId" controller_d_leger_self_id: String = String::new(), "The id of this name server in `controllerDLegerPeers`, such as `n0`. Default: none.";
+    AtStart "electionTimeoutMs" election_timeout_ms: u64 = 2_000, unit: "milliseconds", "The base for the controller's own timeouts, from 1000 to 600000 milliseconds. The controller's leader holds a lease for a quarter of this time, and is replaced after it has been unresponsive for two fifths of it. The election of broker masters uses the broker key of the same name instead. Default: 2000.";
+    AtStart "controllerStorePath" controller_store_path: String = String::new(), "The directory for the controller's state. Default: `controller`, next to the file `kvConfigPath`.";
+    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: RedactedString = RedactedString::default(), "The account that the controller signs its requests with, as `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`. The controller accepts heartbeats and changes only from this account. Use the brokers' account or, preferably, the controller's own account that is derived from it. See docs/security.md. Default: none.";
+    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: RedactedString = RedactedString::default(), "A second account that the controller accepts while you rotate `innerClientAuthenticationCredentials`. Default: none.";
 }
+
+/// The start of `docs/namesrv-keys.md`, up to the first row of its table.
+const KEY_TABLE_HEADER: &str = "\
+# Keys of `namesrv.conf`
+
+This page lists the keys that configure a name server. `mqnamesrv --keys` prints the same text.
+
+You can also set each key with an environment variable. For example, `ROCKETMQ_LISTEN_PORT` sets `listenPort`.
+An environment variable overrides the file, and the file overrides the default.
+
+Some keys can be changed while the name server runs, with `mqadmin updateNamesrvConfig` (request code 318). To change
+any other key, edit the file and restart the name server. A request that names a blacklisted key is always rejected,
+even if it does not change the value.
+
+| Key | Changeable at runtime | Meaning |
+|---|---|---|
+";
 
 fn find_key(name: &str) -> Option<&'static ConfigKeyDefinition<NamesrvConfig>> {
     KEYS.iter().find(|key| key.name == name)
@@ -212,7 +233,7 @@ impl NamesrvConfig {
         match find_key(name) {
             Some(key) if !(key.set)(self, value) => Err(InvalidConfigValue {
                 key: key.name,
-                expected: key.valid_values,
+                expected: key.expected_value(),
                 found: value.to_owned(),
             }),
             key => Ok(key.is_some()),
@@ -224,7 +245,7 @@ impl NamesrvConfig {
         KEYS.iter().map(|key| (key.name, key.value(self))).collect()
     }
 
-    /// Loads the defaults, then the file, then the environment; a later source wins.
+    /// Loads the configuration. The environment overrides the file, which overrides the defaults.
     ///
     /// # Errors
     ///
@@ -233,9 +254,10 @@ impl NamesrvConfig {
         file: Option<&Path>,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<(Self, Vec<NamesrvConfigWarning>), NamesrvConfigError> {
-        let mut config = Self::default();
-        let mut warnings = Vec::new();
-        let mut http_port_is_written = false;
+        let mut config = Self {
+            http_port_by_default: true,
+            ..Self::default()
+        };
         if let Some(home) = environment("HOME").map(PathBuf::from) {
             config.kv_config_path = home.join(KV_CONFIG);
             config.config_store_path = home.join(CONFIG_STORE);
@@ -243,52 +265,18 @@ impl NamesrvConfig {
         if let Some(home) = environment("ROCKETMQ_HOME") {
             config.rocketmq_home = home;
         }
-        if let Some(path) = file {
-            config.config_store_path = path.to_owned();
-            let bytes = std::fs::read(path).map_err(|source| NamesrvConfigError::Unreadable {
-                path: path.to_owned(),
-                source,
-            })?;
-            config.config_hash = properties::config_hash(&bytes);
-            let properties =
-                Properties::parse(&bytes).map_err(|source| NamesrvConfigError::Syntax {
-                    path: path.to_owned(),
-                    source,
-                })?;
-            http_port_is_written = properties.get(HTTP_PORT).is_some();
-            for property in properties.iter() {
-                let known = match config.set(&property.key, &property.value) {
-                    Ok(known) => known,
-                    // Upstream keeps the default silently (`MixAll.properties2Object`), and
-                    // existing files contain such values.
-                    Err(source) if source.expected == <u64 as ConfigValue>::EXPECTED => {
-                        warnings.push(NamesrvConfigWarning(format!(
-                            "{}, line {}: {source}; the default is used, as in Apache RocketMQ",
-                            path.display(),
-                            property.line
-                        )));
-                        continue;
-                    }
-                    Err(source) => {
-                        return Err(NamesrvConfigError::InFile {
-                            path: path.to_owned(),
-                            line: property.line,
-                            source,
-                        });
-                    }
-                };
-                if !known && !IGNORED_KEYS.contains(&property.key.as_str()) {
-                    warnings.push(unknown_key(
-                        &property.key,
-                        &format!("{}, line {}: ", path.display(), property.line),
-                    ));
-                }
-            }
-        }
+
+        let warnings = match file {
+            Some(path) => config.apply_file(path)?,
+            None => Vec::new(),
+        };
+
         for (key, value) in
             properties::from_environment(KEYS.iter().map(|key| key.name), environment)
         {
-            http_port_is_written |= key == HTTP_PORT;
+            if key == HTTP_PORT {
+                config.http_port_by_default = false;
+            }
             config
                 .set(key, &value)
                 .map_err(|source| NamesrvConfigError::InEnvironment {
@@ -296,11 +284,58 @@ impl NamesrvConfig {
                     source,
                 })?;
         }
-        config.http_port_by_default = !http_port_is_written;
         Ok((config, warnings))
     }
 
-    /// Applies request 318: either all of it or nothing. Unknown keys are returned as warnings.
+    /// Sets the keys of a config file. Returns warnings for the user.
+    fn apply_file(&mut self, path: &Path) -> Result<Vec<NamesrvConfigWarning>, NamesrvConfigError> {
+        let bytes = std::fs::read(path).map_err(|source| NamesrvConfigError::Unreadable {
+            path: path.to_owned(),
+            source,
+        })?;
+        let properties =
+            Properties::parse(&bytes).map_err(|source| NamesrvConfigError::Syntax {
+                path: path.to_owned(),
+                source,
+            })?;
+
+        self.config_store_path = path.to_owned();
+        self.config_hash = properties::config_hash(&bytes);
+        if properties.get(HTTP_PORT).is_some() {
+            self.http_port_by_default = false;
+        }
+
+        let mut warnings = Vec::new();
+        for property in properties.iter() {
+            let key = property.key.as_str();
+            let location = format!("{}, line {}: ", path.display(), property.line);
+            let is_number = find_key(key)
+                .is_some_and(|definition| definition.type_name == <u64 as ConfigValue>::TYPE);
+            match self.set(key, &property.value) {
+                Ok(is_known) => {
+                    if !is_known && !IGNORED_KEYS.contains(&key) {
+                        warnings.push(unknown_key(key, &location));
+                    }
+                }
+                // Upstream silently keeps the default (`MixAll.properties2Object`), so existing
+                // files contain invalid numbers.
+                Err(source) if is_number => warnings.push(NamesrvConfigWarning(format!(
+                    "{location}{source}; the default is used, as in Apache RocketMQ"
+                ))),
+                Err(source) => {
+                    return Err(NamesrvConfigError::InFile {
+                        path: path.to_owned(),
+                        line: property.line,
+                        source,
+                    });
+                }
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Returns the configuration after an `UPDATE_NAMESRV_CONFIG` request, which is applied
+    /// completely or not at all. Unknown keys are returned as warnings.
     ///
     /// # Errors
     ///
@@ -318,13 +353,16 @@ impl NamesrvConfig {
             {
                 return Err(ConfigUpdateError::BlackListed);
             }
+
             if !next.set(key, &property.value)? && !IGNORED_KEYS.contains(&key) {
                 warnings.push(unknown_key(key, ""));
             }
-            if find_key(key).is_some_and(|key| {
-                key.mutability == ConfigKeyMutability::AtStart
-                    && key.value(self) != key.value(&next)
-            }) {
+
+            let needs_restart = find_key(key).is_some_and(|definition| {
+                definition.mutability == ConfigKeyMutability::AtStart
+                    && definition.value(self) != definition.value(&next)
+            });
+            if needs_restart {
                 return Err(ConfigUpdateError::Static(key.to_owned()));
             }
         }
@@ -334,34 +372,42 @@ impl NamesrvConfig {
     /// The text of `docs/namesrv-keys.md`, printed by `mqnamesrv --keys`.
     pub fn key_table() -> String {
         use fmt::Write as _;
-        let mut out = String::from(
-            "# Keys of `namesrv.conf`\n\nPrinted by `mqnamesrv --keys`. An environment variable sets a key too: `listenPort` by `ROCKETMQ_LISTEN_PORT`.\nDefaults < file < environment.\n\n| Key | Changed by request 318 | Meaning |\n|---|---|---|\n",
-        );
+
+        let mut out = String::from(KEY_TABLE_HEADER);
         for key in KEYS {
-            let change = match key.mutability {
-                _ if NOT_UPDATABLE.contains(&key.name) => "never",
-                ConfigKeyMutability::AtStart => "after a restart",
-                ConfigKeyMutability::Dynamic | ConfigKeyMutability::Privileged => "at once",
+            let is_changeable = match key.mutability {
+                _ if NOT_UPDATABLE.contains(&key.name) => "no (blacklisted)",
+                ConfigKeyMutability::AtStart => "no",
+                ConfigKeyMutability::Dynamic | ConfigKeyMutability::Privileged => "yes",
             };
-            let _ = writeln!(out, "| {} | {change} | {} |", key.name, key.description);
+            let _ = writeln!(
+                out,
+                "| {} | {is_changeable} | {} |",
+                key.name, key.description
+            );
         }
-        let without: Vec<&str> = IGNORED_KEYS
+
+        let ignored_keys: Vec<&str> = IGNORED_KEYS
             .iter()
             .copied()
             .filter(|k| *k != "configHash")
             .collect();
-        let _ = writeln!(out, "\nAccepted, without effect: {}.", without.join(", "));
+        let _ = writeln!(
+            out,
+            "\n## Keys without effect\n\nThese keys are accepted so that existing files keep working, but they have no effect: {}.",
+            ignored_keys.join(", ")
+        );
         out
     }
 
-    /// The response to 319 and the output of `-p`: every key, sorted.
+    /// Formats all keys as sorted properties, for `GET_NAMESRV_CONFIG` and for the option `-p`.
     pub fn to_properties(&self) -> String {
         let entries: BTreeMap<_, _> = self.entries().into_iter().collect();
         properties::write(entries.iter().map(|(k, v)| (*k, v.as_str())))
     }
 
-    /// The file that request 318 writes in place of `old`. Secrets stay as they are there, so one
-    /// from the environment is never written.
+    /// Returns the text that replaces the config file `old` after an update by request. Secrets are
+    /// copied from `old`, so a secret from the environment is never written to the file.
     ///
     /// # Errors
     ///
@@ -378,11 +424,13 @@ impl NamesrvConfig {
     }
 }
 
-fn unknown_key(key: &str, place: &str) -> NamesrvConfigWarning {
+fn unknown_key(key: &str, location: &str) -> NamesrvConfigWarning {
     NamesrvConfigWarning(
         match properties::suggest_key(key, KEYS.iter().map(|key| key.name)) {
-            Some(near) => format!("{place}unknown key `{key}` is ignored; did you mean `{near}`?"),
-            None => format!("{place}unknown key `{key}` is ignored"),
+            Some(similar_key) => {
+                format!("{location}unknown key `{key}` is ignored; did you mean `{similar_key}`?")
+            }
+            None => format!("{location}unknown key `{key}` is ignored"),
         },
     )
 }
@@ -442,7 +490,7 @@ mod tests {
         assert_eq!(config.scan_not_active_broker_interval, 5_000);
         assert_eq!(warnings.len(), 1);
         let warning = warnings[0].to_string();
-        assert!(warning.ends_with("line 1: scanNotActiveBrokerInterval: expected a whole number, 0 or more, found `5s # quick`; the default is used, as in Apache RocketMQ"), "{warning}");
+        assert!(warning.ends_with("line 1: scanNotActiveBrokerInterval: expected a non-negative whole number of milliseconds, such as 5000, found `5s # quick`; the default is used, as in Apache RocketMQ"), "{warning}");
         assert!(config.http_port_by_default);
         assert!(!load("httpPort=9877", &[]).unwrap().0.http_port_by_default);
         let by_variable = load("", &[("ROCKETMQ_HTTP_PORT", "9877")]).unwrap();

@@ -19,7 +19,7 @@ pub struct Property {
     pub line: usize,
 }
 
-/// The text cannot be read at all. Java fails with the same text, too.
+/// A syntax error in a properties file. Java rejects the same input.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
 pub struct PropertiesParseError {
@@ -29,7 +29,7 @@ pub struct PropertiesParseError {
     pub reason: &'static str,
 }
 
-/// The properties of a text in their order. If a key occurs twice, the last value counts.
+/// The entries of a properties file, in order. If a key occurs twice, the last value wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Properties {
     entries: Vec<Property>,
@@ -46,6 +46,7 @@ impl Properties {
             Ok(text) => text.to_owned(),
             Err(_) => bytes.iter().map(|&b| char::from(b)).collect(),
         };
+
         let mut entries: Vec<Property> = Vec::new();
         let mut lines = text
             .split('\n')
@@ -57,15 +58,17 @@ impl Properties {
             if first.is_empty() || first.starts_with(['#', '!']) {
                 continue;
             }
-            let mut logical = first.to_owned();
-            while ends_with_odd_backslashes(&logical) {
-                logical.pop();
+
+            let mut logical_line = first.to_owned();
+            while ends_with_odd_backslashes(&logical_line) {
+                logical_line.pop();
                 match lines.next() {
-                    Some((_, next)) => logical.push_str(next.trim_start_matches(is_blank)),
+                    Some((_, next)) => logical_line.push_str(next.trim_start_matches(is_blank)),
                     None => break,
                 }
             }
-            let property = split(&logical, line)?;
+
+            let property = split(&logical_line, line)?;
             entries.retain(|p| p.key != property.key);
             entries.push(property);
         }
@@ -95,32 +98,35 @@ fn is_blank(c: char) -> bool {
     matches!(c, ' ' | '\t' | '\x0c')
 }
 
-fn ends_with_odd_backslashes(line: &str) -> bool {
+/// Whether a line ends with an unescaped backslash, and so continues on the next line.
+pub(crate) fn ends_with_odd_backslashes(line: &str) -> bool {
     line.bytes().rev().take_while(|&b| b == b'\\').count() % 2 == 1
 }
 
-fn split(logical: &str, line: usize) -> Result<Property, PropertiesParseError> {
-    let mut key_end = logical.len();
-    let mut escaped = false;
-    for (at, c) in logical.char_indices() {
-        if escaped {
-            escaped = false;
+/// Splits a logical line into key and value at the first unescaped blank, `=` or `:`.
+fn split(logical_line: &str, line: usize) -> Result<Property, PropertiesParseError> {
+    let mut key_end = logical_line.len();
+    let mut is_escaped = false;
+    for (index, c) in logical_line.char_indices() {
+        if is_escaped {
+            is_escaped = false;
         } else if c == '\\' {
-            escaped = true;
+            is_escaped = true;
         } else if is_blank(c) || c == '=' || c == ':' {
-            key_end = at;
+            key_end = index;
             break;
         }
     }
-    let (key, rest) = logical.split_at(key_end);
-    let rest = rest.trim_start_matches(is_blank);
-    let rest = rest
+
+    let (key, rest) = logical_line.split_at(key_end);
+    let separator_and_value = rest.trim_start_matches(is_blank);
+    let value = separator_and_value
         .strip_prefix(['=', ':'])
-        .unwrap_or(rest)
-        .trim_start_matches(is_blank);
+        .unwrap_or(separator_and_value)
+        .trim_matches(is_blank);
     Ok(Property {
         key: unescape(key, line)?,
-        value: unescape(rest.trim_end_matches(is_blank), line)?,
+        value: unescape(value, line)?,
         line,
     })
 }
@@ -129,25 +135,19 @@ fn unescape(text: &str, line: usize) -> Result<String, PropertiesParseError> {
     if !text.contains('\\') {
         return Ok(text.to_owned());
     }
+
     // \u escapes are UTF-16 code units, so some characters need two of them.
     let mut units: Vec<u16> = Vec::with_capacity(text.len());
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
-        let c = if c == '\\' {
+        let decoded = if c == '\\' {
             match chars.next() {
                 Some('t') => '\t',
                 Some('n') => '\n',
                 Some('r') => '\r',
                 Some('f') => '\x0c',
                 Some('u') => {
-                    let digits: String = chars.by_ref().take(4).collect();
-                    let unit = (digits.len() == 4)
-                        .then(|| u16::from_str_radix(&digits, 16).ok())
-                        .flatten();
-                    units.push(unit.ok_or(PropertiesParseError {
-                        line,
-                        reason: "\\u is not followed by four hexadecimal digits",
-                    })?);
+                    units.push(read_code_unit(&mut chars, line)?);
                     continue;
                 }
                 Some(other) => other,
@@ -156,9 +156,24 @@ fn unescape(text: &str, line: usize) -> Result<String, PropertiesParseError> {
         } else {
             c
         };
-        units.extend_from_slice(c.encode_utf16(&mut [0; 2]));
+        units.extend_from_slice(decoded.encode_utf16(&mut [0; 2]));
     }
     Ok(String::from_utf16_lossy(&units))
+}
+
+/// Reads the four hexadecimal digits of a `\u` escape.
+fn read_code_unit(
+    chars: &mut std::str::Chars<'_>,
+    line: usize,
+) -> Result<u16, PropertiesParseError> {
+    let digits: String = chars.take(4).collect();
+    match u16::from_str_radix(&digits, 16) {
+        Ok(unit) if digits.len() == 4 => Ok(unit),
+        _ => Err(PropertiesParseError {
+            line,
+            reason: "\\u is not followed by four hexadecimal digits",
+        }),
+    }
 }
 
 /// Writes a text from which [`Properties::parse`] and Java's loader read the same pairs.
@@ -173,8 +188,8 @@ pub fn write<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String 
     out
 }
 
-fn escape_into(out: &mut String, text: &str, key: bool) {
-    for (at, c) in text.char_indices() {
+fn escape_into(out: &mut String, text: &str, is_key: bool) {
+    for (index, c) in text.char_indices() {
         match c {
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
@@ -182,13 +197,13 @@ fn escape_into(out: &mut String, text: &str, key: bool) {
             '\t' => out.push_str("\\t"),
             '\x0c' => out.push_str("\\f"),
             // `parse` drops spaces at the end of a line, escaped or not.
-            ' ' if !key && at + 1 == text.len() => out.push_str("\\u0020"),
-            ' ' if key || at == 0 => out.push_str("\\ "),
-            '=' | ':' if key => {
+            ' ' if !is_key && index + 1 == text.len() => out.push_str("\\u0020"),
+            ' ' if is_key || index == 0 => out.push_str("\\ "),
+            '=' | ':' if is_key => {
                 out.push('\\');
                 out.push(c);
             }
-            '#' | '!' if key && at == 0 => {
+            '#' | '!' if is_key && index == 0 => {
                 out.push('\\');
                 out.push(c);
             }
@@ -206,19 +221,21 @@ fn escape_into(out: &mut String, text: &str, key: bool) {
 /// no restart.
 pub const DYNAMIC_MARK: &str = "# dynamic";
 
-/// The `configHash` that a server reports: the 64-bit FNV-1a hash of the file with which it
-/// started, up to the line [`DYNAMIC_MARK`] if there is one, as 16 hexadecimal digits. The operator
-/// computes the same hash of the file that it wrote, and so finds out whether the server runs with
-/// this file.
+/// Computes the `configHash` that a server reports, as 16 hexadecimal digits.
+///
+/// It is the 64-bit FNV-1a hash of the config file, up to the line [`DYNAMIC_MARK`] if there is
+/// one. The operator hashes the file that it wrote in the same way, to find out whether a server
+/// was started with that file.
 pub fn config_hash(file: &[u8]) -> String {
-    let mut counts = 0;
+    let mut hashed_len = 0;
     for line in file.split_inclusive(|&byte| byte == b'\n') {
         if line.trim_ascii_end() == DYNAMIC_MARK.as_bytes() {
             break;
         }
-        counts += line.len();
+        hashed_len += line.len();
     }
-    let hash = file[..counts]
+
+    let hash = file[..hashed_len]
         .iter()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, &byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -227,13 +244,21 @@ pub fn config_hash(file: &[u8]) -> String {
 }
 
 /// The known key that is most similar to `key`, for "did you mean"; `None` if none is similar.
-pub fn suggest_key<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let wanted = key.to_ascii_lowercase();
-    let limit = (wanted.len() / 3).clamp(1, 4);
-    known
+pub fn suggest_key<'a>(
+    key: &str,
+    known_keys: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let lowercase_key = key.to_ascii_lowercase();
+    let max_distance = (lowercase_key.len() / 3).clamp(1, 4);
+    known_keys
         .into_iter()
-        .map(|k| (strsim::levenshtein(&wanted, &k.to_ascii_lowercase()), k))
-        .filter(|(d, _)| *d <= limit)
+        .map(|k| {
+            (
+                strsim::levenshtein(&lowercase_key, &k.to_ascii_lowercase()),
+                k,
+            )
+        })
+        .filter(|(distance, _)| *distance <= max_distance)
         .min()
         .map(|(_, k)| k)
 }
@@ -254,13 +279,13 @@ pub fn environment_name(key: &str) -> String {
     out
 }
 
-/// The known keys that are set by environment variables.
+/// Returns the values of those known keys that are set by environment variables.
 ///
-/// Variables of links are left out: for a Service `rocketmq-http`, Kubernetes gives each pod of the
-/// namespace `ROCKETMQ_HTTP_PORT=tcp://10.0.0.1:80`. Docker does so for a linked container, and
-/// adds `…_NAME=/container/alias`.
+/// Service-link variables are ignored. For a Service named `rocketmq-http`, Kubernetes sets
+/// `ROCKETMQ_HTTP_PORT=tcp://10.0.0.1:80` in every pod of the namespace. Docker does the same for a
+/// linked container, and also sets `…_NAME=/container/alias`.
 pub fn from_environment<'a>(
-    known: impl IntoIterator<Item = &'a str>,
+    known_keys: impl IntoIterator<Item = &'a str>,
     environment: impl Fn(&str) -> Option<String>,
 ) -> BTreeMap<&'a str, String> {
     let is_url = |value: &str| {
@@ -268,7 +293,8 @@ pub fn from_environment<'a>(
             .iter()
             .any(|scheme| value.starts_with(scheme))
     };
-    known
+
+    known_keys
         .into_iter()
         .filter_map(|key| {
             let name = environment_name(key);

@@ -18,11 +18,11 @@ const SCRIPTS: &[&str] = &[
 const SHELLS: &[&str] = &["sh", "bash"];
 /// Commands that run their arguments.
 const WRAPPERS: &[&str] = &["nohup", "exec"];
-/// Commands around the start that a server does not need: it waits for its name servers, creates
-/// its directories, and stays in the foreground.
+/// Commands that can be skipped, because our servers wait for their name servers, create their
+/// directories, and stay in the foreground by themselves.
 const NEEDLESS: &[&str] = &["sleep", "cd", "mkdir", "set", "echo", "tail", "wait"];
 
-/// Why a command does not start a program of ours, with the remedy.
+/// Why a command cannot start one of our programs. Each message includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartCommandError {
     /// The command, or this part of it, needs a real shell.
@@ -35,7 +35,7 @@ pub enum StartCommandError {
         "the command starts several programs: give each a container of its own, or use `standalone` of the image rocketctl"
     )]
     SeveralPrograms,
-    /// The start script is that of another program.
+    /// The start script belongs to a different program.
     #[error("{script} is not part of this program: {}", remedy(.script))]
     OtherProgram {
         /// The name of the script.
@@ -58,9 +58,10 @@ fn remedy(script: &str) -> &'static str {
     }
 }
 
+/// Returns the entry of `names` that equals the file name of `word`.
 fn named(word: &OsStr, names: &[&'static str]) -> Option<&'static str> {
     let name = Path::new(word).file_name()?;
-    names.iter().copied().find(|known| name == *known)
+    names.iter().copied().find(|candidate| name == *candidate)
 }
 
 /// The start script that this word names, with or without a directory.
@@ -68,26 +69,34 @@ pub fn script(word: &OsStr) -> Option<&'static str> {
     named(word, SCRIPTS)
 }
 
-/// Returns the command line from the start script on, if it has one after the program's name or if
-/// the program is called as a shell. Other lines are unchanged. `variable` reads the environment.
+/// Strips shells and wrappers from a command line, and returns the rest, beginning with the start
+/// script. `variable` reads an environment variable.
+///
+/// The line is returned unchanged unless the program is called as a shell, or its first argument is
+/// a shell, a wrapper or a start script.
 ///
 /// # Errors
 ///
-/// If a shell is asked for anything but one start script.
+/// Fails if a shell command does anything other than run a single start script.
 pub fn unwrap(
     args: Vec<OsString>,
     variable: &impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<OsString>, StartCommandError> {
-    let is = |at: usize, names| args.get(at).and_then(|word| named(word, names)).is_some();
-    if is(0, SHELLS) {
+    let is_named = |index: usize, names| {
+        args.get(index)
+            .and_then(|word| named(word, names))
+            .is_some()
+    };
+    if is_named(0, SHELLS) {
         from_script(&args, variable)
-    } else if is(1, SHELLS) || is(1, WRAPPERS) || is(1, SCRIPTS) {
+    } else if is_named(1, SHELLS) || is_named(1, WRAPPERS) || is_named(1, SCRIPTS) {
         from_script(&args[1..], variable)
     } else {
         Ok(args)
     }
 }
 
+/// Skips the shells and wrappers at the start of `words`, until it reaches a start script.
 fn from_script(
     words: &[OsString],
     variable: &impl Fn(&str) -> Option<String>,
@@ -96,6 +105,7 @@ fn from_script(
         let command = words.join(OsStr::new(" "));
         StartCommandError::NeedsShell(command.to_string_lossy().into_owned())
     };
+
     let (first, rest) = words.split_first().ok_or_else(needs_shell)?;
     if script(first).is_some() {
         return Ok(words.to_vec());
@@ -103,46 +113,63 @@ fn from_script(
     if named(first, SHELLS).or(named(first, WRAPPERS)).is_none() {
         return Err(needs_shell());
     }
+
+    // With the flag `-c`, the next word is the text of a shell script.
     let flags = rest
         .iter()
         .map_while(|word| word.to_str()?.strip_prefix('-'));
-    let has_text = flags.clone().any(|letters| letters.contains('c'));
+    let has_c_flag = flags.clone().any(|letters| letters.contains('c'));
     match &rest[flags.count()..] {
         [] => Err(needs_shell()),
-        [text, ..] if has_text => from_shell_text(&text.to_string_lossy(), variable),
+        [text, ..] if has_c_flag => from_shell_text(&text.to_string_lossy(), variable),
         command => from_script(command, variable),
     }
 }
 
+/// Finds the only start script in the text of a `sh -c` command, and returns it with its arguments.
 fn from_shell_text(
     text: &str,
     variable: &impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<OsString>, StartCommandError> {
     let needs_shell = |part: &str| StartCommandError::NeedsShell(part.trim().to_owned());
-    let mut found = None;
-    let mut skipped = None;
+    let mut start_command = None;
+    let mut first_skipped = None;
     for command in commands(text) {
-        let words = shlex::split(command)
-            .filter(|_| !command.contains("$(") && !command.contains('`'))
-            .ok_or_else(|| needs_shell(command))?;
-        let is_needless = |first: &String| NEEDLESS.contains(&&**first) && !command.contains('>');
-        if words.first().is_none_or(is_needless) {
-            skipped = skipped.or(words.first().map(|_| command));
+        let has_substitution = command.contains("$(") || command.contains('`');
+        if has_substitution {
+            return Err(needs_shell(command));
+        }
+        let words = shlex::split(command).ok_or_else(|| needs_shell(command))?;
+
+        let Some(program) = words.first() else {
+            continue;
+        };
+        if NEEDLESS.contains(&program.as_str()) && !command.contains('>') {
+            first_skipped = first_skipped.or(Some(command));
             continue;
         }
-        // A continued line leaves an empty word.
-        let words = words.iter().filter(|word| !word.is_empty());
-        let words = Vec::from_iter(words.map(|word| expand(word, variable).into()));
-        if found.replace(from_script(&words, variable)?).is_some() {
+
+        // A line continuation leaves an empty word.
+        let expanded_words: Vec<OsString> = words
+            .iter()
+            .filter(|word| !word.is_empty())
+            .map(|word| expand(word, variable).into())
+            .collect();
+        let script_words = from_script(&expanded_words, variable)?;
+        if start_command.is_some() {
             return Err(StartCommandError::SeveralPrograms);
         }
+        start_command = Some(script_words);
     }
-    let found = found.ok_or_else(|| needs_shell(text))?;
-    // Unlike a server, mqadmin depends on what comes before it.
-    match skipped.filter(|_| script(&found[0]) == Some("mqadmin")) {
-        Some(command) => Err(needs_shell(command)),
-        None => Ok(found),
+
+    let script_words = start_command.ok_or_else(|| needs_shell(text))?;
+    // Unlike a server, mqadmin may depend on a skipped command, such as a `sleep`.
+    if let Some(command) = first_skipped
+        && script(&script_words[0]) == Some("mqadmin")
+    {
+        return Err(needs_shell(command));
     }
+    Ok(script_words)
 }
 
 /// Splits a shell script at the operators between its commands.
@@ -151,15 +178,16 @@ fn commands(text: &str) -> Vec<&str> {
     let mut start = 0;
     let mut quote = None;
     let mut previous = ' ';
-    for (at, character) in text.char_indices() {
+
+    for (index, character) in text.char_indices() {
         match (quote, character) {
             _ if previous == '\\' => {}
             (None, '\'' | '"') => quote = Some(character),
             (Some(open), _) if open == character => quote = None,
             (None, '&') if previous == '>' => {}
             (None, ';' | '&' | '|' | '\n') => {
-                commands.push(&text[start..at]);
-                start = at + 1;
+                commands.push(&text[start..index]);
+                start = index + 1;
             }
             _ => {}
         }
@@ -173,21 +201,25 @@ fn commands(text: &str) -> Vec<&str> {
 /// error message.
 pub(crate) fn expand(mut rest: &str, variable: &impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::new();
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        let from = &rest[at + 1..];
-        let (name, after) = match from.strip_prefix('{').and_then(|f| f.split_once('}')) {
+    while let Some(dollar) = rest.find('$') {
+        out.push_str(&rest[..dollar]);
+        let after_dollar = &rest[dollar + 1..];
+        let (name, after_name) = match after_dollar
+            .strip_prefix('{')
+            .and_then(|f| f.split_once('}'))
+        {
             Some(braced) => braced,
             None => {
-                let end = from.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-                from.split_at(end.unwrap_or(from.len()))
+                let end = after_dollar.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+                after_dollar.split_at(end.unwrap_or(after_dollar.len()))
             }
         };
+
         match variable(name) {
             Some(value) => out.push_str(&value),
-            None => out.push_str(&rest[at..rest.len() - after.len()]),
+            None => out.push_str(&rest[dollar..rest.len() - after_name.len()]),
         }
-        rest = after;
+        rest = after_name;
     }
     out + rest
 }

@@ -1,7 +1,7 @@
 //! The system properties (`-Dname=value`) that upstream's JVM would have.
 //!
-//! A property that asks for protection, or names a directory or the name servers, takes effect or
-//! ends the start. All other JVM options are ignored with a warning.
+//! A property that enables security, or that names a directory or the name servers, either takes
+//! effect or makes the startup fail. All other JVM options are ignored with a warning.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +15,16 @@ pub const VARIABLES: [&str; 5] = [
     "_JAVA_OPTIONS",
 ];
 
-/// The file of upstream's proxy, like its option `-pc`.
+/// The property that names the config file of upstream's proxy, like the option `-pc`.
 pub const PROXY_CONFIG: &str = "com.rocketmq.proxy.configPath";
 /// The host of an HTTP server that lists the name servers.
 pub const NAMESRV_DOMAIN: &str = "rocketmq.namesrv.domain";
-/// Paths of the files with accounts below `ROCKETMQ_HOME`, each with its default.
+/// The properties for the paths of the ACL files below `ROCKETMQ_HOME`, each with its default.
 pub const ACL_PATHS: [(&str, &str); 2] = [
     ("rocketmq.acl.plain.file", "conf/plain_acl.yml"),
     ("rocketmq.acl.dir", "conf/acl"),
 ];
-/// Fractions of the disk, each with the key of `broker.conf` that it overrides.
+/// The properties for disk usage ratios, each with the key of `broker.conf` that it overrides.
 pub const DISK_RATIOS: [(&str, &str); 2] = [
     (
         "rocketmq.broker.diskSpaceWarningLevelRatio",
@@ -49,7 +49,8 @@ pub enum JvmOptionsError {
     /// The named variable has an unclosed quote.
     #[error("{0} has a quote that is not closed")]
     Quote(&'static str),
-    /// An option refers to a file of further options: its source, and the option.
+    /// An option refers to a file of further options. The fields are where the option was set, and
+    /// the option itself.
     #[error(
         "{0}: {1}: files with JVM options are not read; put their -D options into JAVA_OPT_EXT"
     )]
@@ -73,15 +74,17 @@ impl JvmSystemProperties {
         let mut properties = Self::default();
         let mut warnings = Vec::new();
         for name in VARIABLES {
+            let text = variable(name).unwrap_or_default();
+            let options = split(&text).ok_or(JvmOptionsError::Quote(name))?;
+
             let mut ignored = Vec::new();
-            for option in
-                split(&variable(name).unwrap_or_default()).ok_or(JvmOptionsError::Quote(name))?
-            {
+            for option in options {
                 if !properties.add(name, &option)? {
-                    // Without the value, which may be a password.
+                    // Omit the value, which may be a password.
                     ignored.extend(option.split('=').next().map(str::to_owned));
                 }
             }
+
             if !ignored.is_empty() {
                 warnings.push(format!(
                     "{name}: these options are for a JVM and have no effect here: {}",
@@ -92,16 +95,18 @@ impl JvmSystemProperties {
         Ok((properties, warnings))
     }
 
-    /// Takes the directories that no property names from `variable`.
+    /// Fills in the home directories from the environment, unless a property has already set them.
     pub(crate) fn default_directories(&mut self, variable: impl Fn(&str) -> Option<String>) {
         for (property, name) in OVERRIDES {
-            if let Some(directory) = variable(name).filter(|_| name.ends_with("HOME")) {
+            if name.ends_with("HOME")
+                && let Some(directory) = variable(name)
+            {
                 self.0.entry(property.to_owned()).or_insert(directory);
             }
         }
     }
 
-    /// Takes one JVM option. Returns whether it has a meaning here.
+    /// Records one JVM option. Returns whether it has an effect here.
     pub(crate) fn add(
         &mut self,
         source: &'static str,
@@ -113,19 +118,21 @@ impl JvmSystemProperties {
         let Some(property) = option.strip_prefix("-D") else {
             return Ok(false);
         };
+
         let (name, value) = property.split_once('=').unwrap_or((property, ""));
         let name = match name {
             "jdk.tls.server.protocols" => "tls.protocols",
             "jdk.tls.server.cipherSuites" => "tls.ciphers",
             other => other,
         };
+
         let is_known = name.starts_with(TLS_PREFIX)
             || [PROXY_CONFIG, NAMESRV_DOMAIN].contains(&name)
             || OVERRIDES
                 .iter()
                 .chain(&ACL_PATHS)
                 .chain(&DISK_RATIOS)
-                .any(|(known, _)| *known == name);
+                .any(|(known_name, _)| *known_name == name);
         if is_known {
             self.0.insert(name.to_owned(), value.to_owned());
         }
@@ -159,9 +166,10 @@ impl JvmSystemProperties {
     }
 }
 
-/// Splits like a shell, but without comments.
+/// Splits text into options like a shell, except that `#` does not start a comment. Returns `None`
+/// if a quote is not closed.
 fn split(text: &str) -> Option<Vec<String>> {
-    // No environment variable contains NUL.
+    // Hide `#` from the splitter as NUL, which no environment variable can contain.
     let words = shlex::split(&text.replace('#', "\0"))?;
     Some(
         words
@@ -172,17 +180,17 @@ fn split(text: &str) -> Option<Vec<String>> {
     )
 }
 
-/// Splits a word that has several options, as upstream's scripts do. Lists in YAML and quotes that
-/// no shell has removed make such words.
+/// Splits a word that contains several options, as upstream's scripts do. Such words come from YAML
+/// lists, and from quotes that no shell has removed.
 pub(crate) fn split_options(word: &str) -> Vec<&str> {
     let mut options = Vec::new();
     let mut rest = word.trim();
-    while let Some((at, _)) = rest
+    while let Some((index, _)) = rest
         .match_indices('-')
-        .find(|(at, _)| rest[..*at].ends_with(char::is_whitespace))
+        .find(|(index, _)| rest[..*index].ends_with(char::is_whitespace))
     {
-        options.push(rest[..at].trim_end());
-        rest = &rest[at..];
+        options.push(rest[..index].trim_end());
+        rest = &rest[index..];
     }
     options.push(rest);
     options

@@ -1,9 +1,9 @@
 //! The `HEALTHCHECK` of the images.
 //!
 //! The check is a second process in the container, and knows neither the server's ports nor its
-//! certificates. So the server answers at an abstract Unix socket, which needs no writable
-//! directory. Containers may share a network, and with it these sockets; the name is therefore that
-//! of the mount namespace.
+//! certificates. The server therefore responds on an abstract Unix socket, which needs no writable
+//! directory. Containers that share a network also share these sockets, so the socket is named
+//! after the mount namespace.
 
 use std::fmt::Display;
 use std::io::{self, Read as _, Write as _};
@@ -11,9 +11,11 @@ use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// The only argument of a program that runs as the check.
+/// The command-line option that makes a program run as the health check. It must be the only
+/// argument.
 pub const OPTION: &str = "--health-check";
-/// Shorter than the timeout in the Dockerfile, so that the check can give its reason.
+/// How long the check waits for the server. This is shorter than the timeout in the Dockerfile, so
+/// that the check can report why it failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept, for example when the process has no more file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -21,9 +23,9 @@ const HEALTHY: &str = "ok";
 
 /// The answer of the container's main process.
 struct Status {
-    /// Its own name server, as `host:port`; empty if it has none.
+    /// The name server in that process's container, as `host:port`; empty if there is none.
     name_server: String,
-    /// [`HEALTHY`], or the reason why not.
+    /// [`HEALTHY`], or the reason why the server is unhealthy.
     verdict: String,
 }
 
@@ -35,38 +37,43 @@ pub fn serve<E: Display>(
     name_server: Option<String>,
     probe: impl Fn() -> Result<(), E> + Send + 'static,
 ) {
-    // The parent of `docker exec` is outside of the container, as is that of the first process.
+    // Both the first process and a process of `docker exec` have their parent outside of the
+    // container. Only the process id tells them apart.
     let is_main_process = std::process::id() == 1 || rustix::process::getppid().is_some();
     if !crate::is_in_image() || !is_main_process {
         return;
     }
+
     let name_server = name_server.unwrap_or_default();
-    let answer = move |listener: UnixListener| {
+    let answer_checks = move |listener: UnixListener| {
         for stream in listener.incoming() {
             let Ok(mut stream) = stream else {
                 std::thread::sleep(ACCEPT_RETRY_DELAY);
                 continue;
             };
             let verdict = probe().map_or_else(|reason| reason.to_string(), |()| HEALTHY.to_owned());
-            // The check may have given up.
+            // Ignore write errors: the check may have timed out.
             let _ = write!(stream, "{name_server}\n{verdict}");
         }
     };
-    let started = address()
+
+    let spawn_result = address()
         .and_then(|address| UnixListener::bind_addr(&address))
         .and_then(|listener| {
             let thread = std::thread::Builder::new().name("health-check".to_owned());
-            thread.spawn(move || answer(listener))
+            thread.spawn(move || answer_checks(listener))
         });
-    match started {
+
+    match spawn_result {
         Ok(_) => {}
-        // The servers of `rocketctl up` leave the answer to their supervisor.
+        // Under `rocketctl up`, the supervisor of the servers answers the checks.
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
         Err(error) => tracing::warn!("the container's health check will fail: {error}"),
     }
 }
 
-/// Asks the container's main process, and prints its answer. Exit code: 0 healthy, 1 not.
+/// Queries the container's main process and prints its answer. The exit code is 0 if the server is
+/// healthy, and 1 otherwise.
 pub fn check() -> ExitCode {
     let verdict = match ask() {
         Ok(status) => status.verdict,
@@ -79,6 +86,7 @@ pub fn check() -> ExitCode {
             _ => format!("cannot ask the server: {error}"),
         },
     };
+
     println!("{verdict}");
     ExitCode::from(u8::from(verdict != HEALTHY))
 }
@@ -94,6 +102,7 @@ fn ask() -> io::Result<Status> {
     stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
+
     let (name_server, verdict) = answer
         .split_once('\n')
         .ok_or(io::ErrorKind::UnexpectedEof)?;

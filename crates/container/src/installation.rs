@@ -11,16 +11,19 @@ const HOME: &str = "/home/rocketmq";
 const ROOT_HOME: &str = "/root";
 const DIRECTORY_PREFIX: &str = "rocketmq-";
 
-/// An environment variable. In our images, `ROCKETMQ_HOME` defaults to Apache's installation, and
-/// `HOME` of root is `/root` if a volume is mounted for the store that Apache's broker has there.
+/// Reads an environment variable, with two adjustments in our images:
+///
+/// - `ROCKETMQ_HOME` defaults to Apache's installation directory.
+/// - For root, `HOME` is `/root` if a volume is mounted at `/root/store`, where Apache's broker
+///   keeps its store.
 pub fn variable(name: &str) -> Option<String> {
-    let given = std::env::var(name).ok();
+    let value = std::env::var(name).ok();
     match name {
-        "ROCKETMQ_HOME" => given.or_else(|| Some(directory()?.to_str()?.to_owned())),
-        "HOME" if given.as_deref() == Some(HOME) && has_store_of_root() => {
+        "ROCKETMQ_HOME" => value.or_else(|| Some(directory()?.to_str()?.to_owned())),
+        "HOME" if value.as_deref() == Some(HOME) && has_store_of_root() => {
             Some(ROOT_HOME.to_owned())
         }
-        _ => given,
+        _ => value,
     }
 }
 
@@ -30,15 +33,18 @@ fn has_store_of_root() -> bool {
             .is_some_and(|mounts| mounts.covers(&Path::new(ROOT_HOME).join("store")))
 }
 
-/// The installation, if there is exactly one.
+/// Returns the `rocketmq-VERSION` directory, if we run in our image and there is exactly one.
 fn directory() -> Option<PathBuf> {
-    let entries = crate::is_in_image()
-        .then(|| std::fs::read_dir(HOME))?
-        .ok()?;
-    let mut found = entries
+    if !crate::is_in_image() {
+        return None;
+    }
+
+    let entries = std::fs::read_dir(HOME).ok()?;
+    let mut installations = entries
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| is_installation(path) && path.is_dir());
-    found.next().filter(|_| found.next().is_none())
+    let first = installations.next()?;
+    installations.next().is_none().then_some(first)
 }
 
 fn is_installation(path: &Path) -> bool {
@@ -46,11 +52,11 @@ fn is_installation(path: &Path) -> bool {
     name.is_some_and(|name| name.starts_with(DIRECTORY_PREFIX))
 }
 
-/// The file that a path on the command line means: a relative one that does not exist is looked up
-/// from the installation's `bin`.
+/// Resolves a path from the command line. A relative path that does not exist is looked up from the
+/// installation's `bin` directory.
 pub fn resolve(path: PathBuf) -> PathBuf {
     let from_bin = |installation: PathBuf| match path.strip_prefix("..") {
-        // `bin` need not exist.
+        // Resolve `..` here, because `bin` may not exist.
         Ok(rest) => installation.join(rest),
         Err(_) => installation.join("bin").join(&path),
     };
@@ -60,32 +66,40 @@ pub fn resolve(path: PathBuf) -> PathBuf {
         .unwrap_or(path)
 }
 
-/// The keys and values of a broker's sample file that is part of Apache's image, if `path` names
-/// one in our image and nothing is mounted there.
+/// Returns the keys and values of a sample broker configuration that ships with Apache's image.
+///
+/// Returns `None` unless we run in our image, `path` names such a sample, and no file is mounted
+/// there.
 pub fn sample_broker_config(path: &Path) -> Option<[(&'static str, &'static str); 4]> {
-    (crate::is_in_image() && !path.exists()).then(|| sample(path.to_str()?))?
+    if !crate::is_in_image() || path.exists() {
+        return None;
+    }
+    sample(path.to_str()?)
 }
 
 fn sample(path: &str) -> Option<[(&'static str, &'static str); 4]> {
     let (installation, file) = path.rsplit_once("/conf/")?;
     let aliases = ["..", "$ROCKETMQ_HOME", "${ROCKETMQ_HOME}"];
-    let path = Path::new(installation);
-    if !(aliases.contains(&installation) || path.starts_with(HOME) && is_installation(path)) {
+    let directory = Path::new(installation);
+    let is_apache_directory = directory.starts_with(HOME) && is_installation(directory);
+    if !aliases.contains(&installation) && !is_apache_directory {
         return None;
     }
-    let (mode, file) = match file {
+
+    let (mode, file_name) = match file {
         "broker.conf" => ("2m-noslave", "broker-a.properties"),
         _ => file.split_once('/')?,
     };
     let (name, suffix) = ["broker-a", "broker-b"]
         .into_iter()
-        .find_map(|name| Some((name, file.strip_prefix(name)?)))?;
+        .find_map(|name| Some((name, file_name.strip_prefix(name)?)))?;
     let (id, role) = match (mode, suffix) {
         ("2m-noslave" | "2m-2s-async", ".properties") => ("0", "ASYNC_MASTER"),
         ("2m-2s-sync", ".properties") => ("0", "SYNC_MASTER"),
         ("2m-2s-async" | "2m-2s-sync", "-s.properties") => ("1", "SLAVE"),
         _ => return None,
     };
+
     Some([
         ("brokerName", name),
         ("brokerId", id),

@@ -1,5 +1,5 @@
-//! What the programs do in their images: answer the [`health`] check, tell whether their
-//! [`storage`] outlives the container, and find files where Apache's [`installation`] has them.
+//! Support for running in our container images: answering the [`health`] check, detecting whether
+//! [`storage`] outlives the container, and finding files at the paths of Apache's [`installation`].
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

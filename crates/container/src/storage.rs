@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::Access;
 use rustix::io::Errno;
 
-/// A path that this process may not write, as one line for the user.
+/// A path that this process may not write. Displays as a one-line message with a remedy.
 #[derive(Debug, thiserror::Error)]
 #[error("user {user} cannot write to {path}: {remedy}")]
 pub struct UnwritablePath {
@@ -19,24 +19,26 @@ pub struct UnwritablePath {
 ///
 /// # Errors
 ///
-/// If the permission is missing or the file system is read-only. Other faults show when the path is
-/// used.
+/// If the permission is missing or the file system is read-only. Other problems only surface when
+/// the path is used.
 pub fn check_writable(path: &Path) -> Result<(), UnwritablePath> {
     let path = absolute(path);
-    let Some((existing, metadata)) = path
+    let Some((existing_ancestor, metadata)) = path
         .ancestors()
         .find_map(|path| Some((path, path.metadata().ok()?)))
     else {
         return Ok(());
     };
+
     let user = rustix::process::getuid().as_raw();
     let cause = format!(
         "{} has the owner {} and the mode {:o}",
-        existing.display(),
+        existing_ancestor.display(),
         metadata.uid(),
         metadata.mode() & 0o7777
     );
-    let access = rustix::fs::access(existing, Access::WRITE_OK);
+
+    let access = rustix::fs::access(existing_ancestor, Access::WRITE_OK);
     let remedy = match (access, crate::is_in_image()) {
         (Err(Errno::ROFS), true) => "it is read-only. Mount a writable volume there".to_owned(),
         (Err(Errno::ROFS), false) => "it is read-only. Choose another directory".to_owned(),
@@ -44,14 +46,14 @@ pub fn check_writable(path: &Path) -> Result<(), UnwritablePath> {
             "{cause}. Mount a directory of the host there after `chown -R {user} DIRECTORY`, or a tmpfs with `uid={user}`. A new named volume works with the image's own user"
         ),
         (Err(Errno::ACCESS), false) => {
-            format!("{cause}. Change them, or choose another directory")
+            format!("{cause}. Change the owner or the mode, or choose another directory")
         }
         _ => return Ok(()),
     };
     Err(UnwritablePath { user, path, remedy })
 }
 
-/// The path from the root, for messages.
+/// Returns the absolute form of `path`, for use in messages.
 pub fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
@@ -61,19 +63,23 @@ pub fn absolute(path: &Path) -> PathBuf {
 pub struct Mounts(Vec<PathBuf>);
 
 impl Mounts {
-    /// Those of this process; `None` outside of our images.
+    /// Returns the mount points of this process, or `None` outside of our images.
     pub fn of_container() -> Option<Self> {
-        let table = crate::is_in_image().then(|| std::fs::read("/proc/self/mounts"))?;
-        Some(Self::parse(&String::from_utf8_lossy(&table.ok()?)))
+        if !crate::is_in_image() {
+            return None;
+        }
+        let table = std::fs::read("/proc/self/mounts").ok()?;
+        Some(Self::parse(&String::from_utf8_lossy(&table)))
     }
 
-    /// `table` has the format of `fstab(5)`.
+    /// Parses a mount table in the format of `fstab(5)`, and omits the root mount.
     fn parse(table: &str) -> Self {
-        let points = table.lines().filter_map(|line| line.split(' ').nth(1));
-        let points = points.filter(|point| *point != "/");
-        Self(Vec::from_iter(
-            points.map(|point| point.replace("\\040", " ").into()),
-        ))
+        let mount_points = table
+            .lines()
+            .filter_map(|line| line.split(' ').nth(1))
+            .filter(|point| *point != "/")
+            .map(|point| PathBuf::from(point.replace("\\040", " ")));
+        Self(mount_points.collect())
     }
 
     /// Whether `directory` is in a volume, a bind mount or a tmpfs.
@@ -84,7 +90,8 @@ impl Mounts {
         self.0.iter().any(|point| directory.starts_with(point))
     }
 
-    /// A mount outside of `store` whose name says that it was meant for it.
+    /// Finds a mount point outside of `store` whose name (`store` or `data`) suggests that it was
+    /// meant to hold the store.
     pub fn unused_store_volume(&self, store: &Path) -> Option<&Path> {
         let is_for_store = |point: &&Path| {
             (point.ends_with("store") || point.ends_with("data")) && !point.starts_with(store)

@@ -4,7 +4,8 @@
 //! returns, and only then sends [`Controller::response`]. While the outcome of a change is unknown,
 //! no heartbeat of its group may be answered.
 //!
-//! Safety in synchronous mode rests on the in-sync set alone. Timeouts only decide when to elect.
+//! In synchronous mode, safety depends only on the in-sync set. Timeouts only decide when an
+//! election takes place.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,17 +21,18 @@ use crate::{MAX_GROUPS, MAX_MEMBERS};
 
 /// A requested switchover that has not begun within this time is dropped.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A master that is silent for this many election timeouts is replaced even if its slaves reach it,
-/// because it cannot register either.
+/// A master that is silent for this many election timeouts is replaced even if its slaves still
+/// reach it, because it cannot register with the name servers either.
 const CUT_OFF_TIMEOUTS: u32 = 2;
-/// A forced election skips this many epochs and versions if a member has not reported: the name
-/// servers may have lost those that it has seen. Compare `--bump-revision` of etcd's restore.
+/// A forced election skips this many epochs and versions if a member has not reported, because that
+/// member may have seen newer ones that the name servers have lost. Compare `--bump-revision` of
+/// etcd's restore.
 const FORCED_ELECTION_GAP: u64 = 100_000;
-/// Limit of a name or an address in a report.
+/// Maximum length of a name or an address in a heartbeat.
 const MAX_TEXT_BYTES: usize = 300;
-/// Limit of ids and epochs, which upstream's requests carry as `int`.
+/// Upper bound of ids and epochs, which upstream's requests carry as `int`.
 const MAX_NUMBER: u64 = i32::MAX as u64;
-/// Limit of versions, far below an overflow.
+/// Upper bound of state versions, far below an overflow.
 const MAX_VERSION: u64 = 1 << 53;
 
 /// Why a heartbeat is refused.
@@ -41,9 +43,9 @@ pub enum HeartbeatRejectionReason {
         "{address} is running as member {id} of this group: unless that process has just ended, give each member its own brokerId above 0"
     )]
     DuplicateId {
-        /// The id.
+        /// The member id that both processes use.
         id: ReplicaId,
-        /// The process that had it first.
+        /// The address of the process that had the id first.
         address: String,
     },
     /// Two clusters have a group of this name.
@@ -52,7 +54,7 @@ pub enum HeartbeatRejectionReason {
     /// A bound is exceeded.
     #[error("the report exceeds the limit of {0}")]
     Limit(&'static str),
-    /// A newer report of this member has arrived before.
+    /// A newer heartbeat of this member has already arrived.
     #[error("the report is outdated")]
     Outdated,
 }
@@ -71,24 +73,24 @@ pub enum ControllerAdminError {
         "member {0} cannot be master: it is stopping, its disk is full or hangs, or it cannot register"
     )]
     MayNotLead(ReplicaId),
-    /// The master works, and the member has not caught up.
+    /// The master is healthy, and the member has not caught up with it.
     #[error(
         "member {id} is not in sync, {bytes} bytes behind its master: wait until it has caught up"
     )]
     Behind {
-        /// The member.
+        /// The member that was to be promoted.
         id: ReplicaId,
-        /// Bytes of the log.
+        /// How far the member's log lags behind the master's, in bytes.
         bytes: u64,
     },
-    /// The master is gone, and the member may lack what it acknowledged.
+    /// The master is gone, and the member may lack messages that the master acknowledged.
     #[error(
         "member {id} may lack acknowledged messages ({loss}): start the missing members, or promote it with --accept-loss"
     )]
     WouldLose {
-        /// The member.
+        /// The member that was to be promoted.
         id: ReplicaId,
-        /// How much.
+        /// How much of the log would be lost.
         loss: ForcedElectionLostBytes,
     },
     /// No member was named, and none could take over.
@@ -99,8 +101,9 @@ pub enum ControllerAdminError {
     InUse(ReplicaId),
 }
 
-/// By how many bytes another member's log was longer in its last heartbeat. It is `None` if a
-/// member has not reported to this leader.
+/// The estimated loss of a forced election: by how many bytes the longest log exceeded the
+/// winner's, according to the last heartbeats. It is `None` if an in-sync member has not reported
+/// to this leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForcedElectionLostBytes(pub Option<u64>);
 
@@ -121,17 +124,17 @@ impl std::fmt::Display for ForcedElectionLostBytes {
 pub enum MasterPromotionOutcome {
     /// This member is the master, or will be elected by the next heartbeats.
     Awaited(ReplicaId),
-    /// The change must be committed.
+    /// The election is forced, with this estimated loss. The caller must commit the change.
     Forced(Box<BrokerGroupStateCompareAndSet>, ForcedElectionLostBytes),
 }
 
 #[derive(Clone, Debug)]
 struct ReplicaHeartbeatSession {
     last_heartbeat: ReplicaHeartbeat,
-    /// `None` after it has closed.
+    /// The connection that carried the last heartbeat; `None` once it has closed.
     connection_id: Option<u64>,
     last_heartbeat_at: Duration,
-    /// The member has no id of its own.
+    /// Whether the controller chose the id, because the member reported none.
     is_id_assigned_by_controller: bool,
 }
 
@@ -159,7 +162,8 @@ struct BrokerGroupHeartbeatSessions {
     switchover: Option<PendingMasterSwitchover>,
 }
 
-/// What the controller's leader has heard in its term. All times are on its monotonic clock.
+/// The heartbeats that the controller's leader has received in its term, and the decisions based on
+/// them. All times are on the leader's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Controller {
     controller_leader_since: Duration,
@@ -167,7 +171,7 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// For a leader that has applied all entries of earlier terms.
+    /// Creates the state of a new leader, which must have applied all entries of earlier terms.
     pub fn new(now: Duration) -> Self {
         Self {
             controller_leader_since: now,
@@ -175,7 +179,7 @@ impl Controller {
         }
     }
 
-    /// Notes a heartbeat that arrived on this connection. Returns the id of its member.
+    /// Records a heartbeat that arrived on `connection`, and returns the id of its member.
     ///
     /// # Errors
     ///
@@ -189,19 +193,9 @@ impl Controller {
     ) -> Result<ReplicaId, HeartbeatRejectionReason> {
         check_limits(&report)?;
         let row = table.get(&report.broker_name);
-        if !self.broker_groups.contains_key(&report.broker_name)
-            && self.broker_groups.len() >= MAX_GROUPS
-        {
-            let is_active = |group: &BrokerGroupHeartbeatSessions| {
-                group.replicas.values().any(|m| m.is_alive(now))
-            };
-            self.broker_groups
-                .retain(|name, group| table.get(name).is_some() || is_active(group));
-        }
-        let is_new = row.is_none() && !self.broker_groups.contains_key(&report.broker_name);
-        if is_new && self.broker_groups.len().max(table.rows().len()) >= MAX_GROUPS {
-            return Err(HeartbeatRejectionReason::Limit("groups"));
-        }
+        self.make_room_for_group(table, &report.broker_name, now)?;
+
+        // Forget silent members, unless the committed state lists them.
         let members = &mut self
             .broker_groups
             .entry(report.broker_name.clone())
@@ -209,44 +203,46 @@ impl Controller {
             .replicas;
         let is_listed = |id: &ReplicaId| row.is_some_and(|row| row.members.contains_key(id));
         members.retain(|id, member| is_listed(id) || !member.is_silent(now));
-        let mut clusters = row.map(|row| &row.cluster).into_iter().chain(
-            members
-                .values()
-                .map(|member| &member.last_heartbeat.cluster),
-        );
-        if let Some(other) = clusters.find(|cluster| **cluster != report.cluster) {
-            return Err(HeartbeatRejectionReason::OtherCluster(other.clone()));
+        check_cluster(row, members, &report.cluster)?;
+
+        let mut addresses_by_id = row.map(|row| row.members.clone()).unwrap_or_default();
+        for (id, member) in members.iter() {
+            addresses_by_id.insert(*id, member.last_heartbeat.addresses.clone());
         }
-        let mut known = row.map(|row| row.members.clone()).unwrap_or_default();
-        known.extend(
-            members
-                .iter()
-                .map(|(id, m)| (*id, m.last_heartbeat.addresses.clone())),
-        );
+
+        // A member without an id gets the one that its addresses had before, or else the next one.
         let has_assigned_id = report.id == 0;
         if has_assigned_id {
-            let same = known.iter().find(|(_, known)| **known == report.addresses);
-            let next = || known.last_key_value().map_or(1, |(id, _)| id + 1);
-            report.id = same.map_or_else(next, |(id, _)| *id);
+            let previous_entry = addresses_by_id
+                .iter()
+                .find(|(_, addresses)| **addresses == report.addresses);
+            report.id = match previous_entry {
+                Some((id, _)) => *id,
+                None => addresses_by_id.last_key_value().map_or(1, |(id, _)| id + 1),
+            };
         }
+
         let id = report.id;
-        let is_same = |old: &ReplicaHeartbeatSession| old.last_heartbeat.session == report.session;
+        let is_same_process =
+            |old: &ReplicaHeartbeatSession| old.last_heartbeat.session == report.session;
         match members.get(&id) {
-            Some(old) if is_same(old) && old.last_heartbeat.sequence > report.sequence => {
+            Some(old) if is_same_process(old) && old.last_heartbeat.sequence > report.sequence => {
                 return Err(HeartbeatRejectionReason::Outdated);
             }
-            // Until the row lists it, an assigned id gives way to a configured or stored one.
+            // Until the committed state lists an assigned id, a member with a configured or stored
+            // id may take it over.
             Some(old)
                 if old.is_id_assigned_by_controller && !has_assigned_id && !is_listed(&id) => {}
-            Some(old) if !is_same(old) && old.is_alive(now) => {
+            Some(old) if !is_same_process(old) && old.is_alive(now) => {
                 let address = old.last_heartbeat.addresses.for_brokers.clone();
                 return Err(HeartbeatRejectionReason::DuplicateId { id, address });
             }
-            _ if !known.contains_key(&id) && known.len() >= MAX_MEMBERS => {
+            _ if !addresses_by_id.contains_key(&id) && addresses_by_id.len() >= MAX_MEMBERS => {
                 return Err(HeartbeatRejectionReason::Limit("members"));
             }
             _ => {}
         }
+
         let session = ReplicaHeartbeatSession {
             last_heartbeat: report,
             connection_id: Some(connection),
@@ -257,11 +253,35 @@ impl Controller {
         Ok(id)
     }
 
-    /// Notes that a connection has closed.
+    /// Checks that the group `broker_name` fits within [`MAX_GROUPS`]. At the limit, first drops
+    /// the sessions of groups that have neither a committed state nor a live member.
+    fn make_room_for_group(
+        &mut self,
+        table: &BrokerGroupStateTable,
+        broker_name: &str,
+        now: Duration,
+    ) -> Result<(), HeartbeatRejectionReason> {
+        if !self.broker_groups.contains_key(broker_name) && self.broker_groups.len() >= MAX_GROUPS {
+            let is_active = |group: &BrokerGroupHeartbeatSessions| {
+                group.replicas.values().any(|member| member.is_alive(now))
+            };
+            self.broker_groups
+                .retain(|name, group| table.get(name).is_some() || is_active(group));
+        }
+
+        let is_new =
+            table.get(broker_name).is_none() && !self.broker_groups.contains_key(broker_name);
+        if is_new && self.broker_groups.len().max(table.rows().len()) >= MAX_GROUPS {
+            return Err(HeartbeatRejectionReason::Limit("groups"));
+        }
+        Ok(())
+    }
+
+    /// Records that a connection has closed.
     pub fn connection_closed(&mut self, connection: u64) {
         let groups = self.broker_groups.values_mut();
         for member in groups.flat_map(|group| group.replicas.values_mut()) {
-            member.connection_id.take_if(|own| *own == connection);
+            member.connection_id.take_if(|id| *id == connection);
         }
     }
 
@@ -284,7 +304,8 @@ impl Controller {
         }
     }
 
-    /// The change that the heartbeats of a group call for. `now_ms` is the time since 1970.
+    /// Returns the change of state that the heartbeats of a group call for, if any. `now_ms` is the
+    /// Unix time in milliseconds.
     pub fn decide(
         &self,
         table: &BrokerGroupStateTable,
@@ -328,14 +349,16 @@ impl Controller {
         table: &BrokerGroupStateTable,
         now: Duration,
     ) -> Vec<BrokerGroupFailoverStatus> {
-        let stored = table.rows().map(|row| &row.broker_name);
-        let names: BTreeSet<_> = stored.chain(self.broker_groups.keys()).collect();
-        let status = |name: &String| {
+        let committed_names = table.rows().map(|row| &row.broker_name);
+        let names: BTreeSet<_> = committed_names.chain(self.broker_groups.keys()).collect();
+
+        let group_status = |name: &String| {
             let view = self.view(table, name, now);
             let cluster = view
                 .committed_state
                 .map(|row| &row.cluster)
                 .or_else(|| view.alive().next().map(|report| &report.cluster))?;
+
             let liveness = |member: &ReplicaHeartbeatSession| ReplicaLiveness {
                 is_alive: member.is_alive(now),
                 report: member.last_heartbeat.clone(),
@@ -349,11 +372,12 @@ impl Controller {
                 problem: view.problem(),
             })
         };
-        names.into_iter().filter_map(status).collect()
+
+        names.into_iter().filter_map(group_status).collect()
     }
 
-    /// Makes a member the master; without `target`, the best one that is not master now. A running
-    /// master hands over, and then nothing is lost.
+    /// Promotes `target` to master or, without a target, the best member that is not the master
+    /// now. If the master is running, it hands over and nothing is lost.
     ///
     /// # Errors
     ///
@@ -371,6 +395,8 @@ impl Controller {
         if view.committed_state.is_none() && view.sessions.replicas.is_empty() {
             return Err(ControllerAdminError::UnknownGroup(group.to_owned()));
         }
+
+        // Choose the member to promote.
         let row = view.row();
         let master = row.and_then(|row| view.master(row));
         let is_eligible =
@@ -386,6 +412,7 @@ impl Controller {
                 .max_by_key(|r| (is_eligible(r), r.may_lead, view.log_rank(r)))
                 .ok_or(ControllerAdminError::NoSuccessor)?,
         };
+
         let id = report.id;
         if master.is_some_and(|master| master.id == id) {
             return Ok(MasterPromotionOutcome::Awaited(id));
@@ -393,7 +420,11 @@ impl Controller {
         if !report.may_lead {
             return Err(ControllerAdminError::MayNotLead(id));
         }
-        if let Some(row) = row.filter(|_| is_eligible(report)) {
+
+        // An in-sync member takes over by a switchover, which the next heartbeats carry out.
+        if let Some(row) = row
+            && is_eligible(report)
+        {
             let request = PendingMasterSwitchover {
                 successor: id,
                 master_epoch: row.epoch,
@@ -405,7 +436,11 @@ impl Controller {
                 .switchover = Some(request);
             return Ok(MasterPromotionOutcome::Awaited(id));
         }
-        if let Some(master) = master.filter(|_| !view.is_master_stuck()) {
+
+        // Any other member needs a forced election, which is allowed only without a working master.
+        if let Some(master) = master
+            && !view.is_master_stuck()
+        {
             let bytes = master.max_phy_offset.saturating_sub(report.max_phy_offset);
             return Err(ControllerAdminError::Behind { id, bytes });
         }
@@ -413,6 +448,7 @@ impl Controller {
         if !accept_loss {
             return Err(ControllerAdminError::WouldLose { id, loss });
         }
+
         let mut next = view.elect(report, ElectionReason::Forced, now_ms);
         let has_reported = |id| view.sessions.replicas.contains_key(id);
         if !row.is_some_and(|row| row.members.keys().all(has_reported)) {
@@ -425,12 +461,12 @@ impl Controller {
         ))
     }
 
-    /// The change that removes these members from a group, or the whole group if `members` is
-    /// empty.
+    /// Returns the change that removes `members` from a group, or removes the whole group if
+    /// `members` is empty.
     ///
     /// # Errors
     ///
-    /// If one of them is running, or if it is in sync and the group stays.
+    /// If a member to remove is running, or if it is in sync and the group itself is kept.
     pub fn forget(
         &self,
         table: &BrokerGroupStateTable,
@@ -439,17 +475,36 @@ impl Controller {
         now: Duration,
     ) -> Result<BrokerGroupStateCompareAndSet, ControllerAdminError> {
         let view = self.view(table, group, now);
-        let unknown = || ControllerAdminError::UnknownGroup(group.to_owned());
-        let mut next = view.committed_state.ok_or_else(unknown)?.clone();
-        let mut running = view.alive().map(|report| report.id);
-        let in_use = running.find(|id| members.is_empty() || members.contains(id));
-        let in_sync = members.iter().copied().find(|id| next.in_sync.contains(id));
-        if let Some(id) = in_use.or(in_sync) {
+        let unknown_group = || ControllerAdminError::UnknownGroup(group.to_owned());
+        let mut next = view.committed_state.ok_or_else(unknown_group)?.clone();
+
+        let mut running_ids = view.alive().map(|report| report.id);
+        let running_member = running_ids.find(|id| members.is_empty() || members.contains(id));
+        let in_sync_member = members.iter().copied().find(|id| next.in_sync.contains(id));
+        if let Some(id) = running_member.or(in_sync_member) {
             return Err(ControllerAdminError::InUse(id));
         }
+
         next.members.retain(|id, _| !members.contains(id));
         next.version += 1;
         Ok(view.change((!members.is_empty()).then_some(next)))
+    }
+}
+
+/// Checks that a group's committed state and all of its sessions belong to `cluster`.
+fn check_cluster(
+    row: Option<&ControllerBrokerGroupState>,
+    members: &BTreeMap<ReplicaId, ReplicaHeartbeatSession>,
+    cluster: &str,
+) -> Result<(), HeartbeatRejectionReason> {
+    let committed_cluster = row.map(|row| &row.cluster);
+    let reported_clusters = members
+        .values()
+        .map(|member| &member.last_heartbeat.cluster);
+    let mut clusters = committed_cluster.into_iter().chain(reported_clusters);
+    match clusters.find(|other| other.as_str() != cluster) {
+        Some(other) => Err(HeartbeatRejectionReason::OtherCluster(other.clone())),
+        None => Ok(()),
     }
 }
 
@@ -463,10 +518,11 @@ fn check_limits(report: &ReplicaHeartbeat) -> Result<(), HeartbeatRejectionReaso
         &addresses.for_brokers,
         &addresses.replication,
     ];
-    let proposed = report.proposed_in_sync.as_ref().map_or(0, BTreeSet::len);
+    let proposed_count = report.proposed_in_sync.as_ref().map_or(0, BTreeSet::len);
+
     if texts.iter().any(|text| text.len() > MAX_TEXT_BYTES) {
         Err(HeartbeatRejectionReason::Limit("a name's length"))
-    } else if report.replicas.max(proposed) > MAX_MEMBERS {
+    } else if report.replicas.max(proposed_count) > MAX_MEMBERS {
         Err(HeartbeatRejectionReason::Limit("members"))
     } else if report.id.max(report.seen_epoch).max(report.last_epoch) >= MAX_NUMBER
         || report.seen_state_version >= MAX_VERSION
@@ -482,7 +538,7 @@ fn is_eligible(row: &ControllerBrokerGroupState, report: &ReplicaHeartbeat) -> b
     row.in_sync.contains(&report.id) && report.is_trusted && report.log_id == Some(row.log_id)
 }
 
-/// One group at one moment.
+/// A read-only view of one group's committed state and sessions at one instant.
 struct BrokerGroupElectionView<'a> {
     broker_name: &'a str,
     committed_state: Option<&'a ControllerBrokerGroupState>,
@@ -500,7 +556,8 @@ impl<'a> BrokerGroupElectionView<'a> {
             .map(|m| &m.last_heartbeat)
     }
 
-    /// The row, unless a member has seen a newer one: the name servers have then got old volumes.
+    /// The committed state, unless a live member has seen a newer one. That happens when the name
+    /// servers were restored from old volumes.
     fn row(&self) -> Option<&'a ControllerBrokerGroupState> {
         self.committed_state.filter(|row| {
             !self.alive().any(|report| {
@@ -510,13 +567,13 @@ impl<'a> BrokerGroupElectionView<'a> {
         })
     }
 
-    /// The last report of the row's master, while that is running and has not resigned.
+    /// The last heartbeat of the master in `row`, if that master is running and has not resigned.
     fn master(&self, row: &ControllerBrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
         let report = self.alive().find(|report| report.id == row.master)?;
         self.vacancy(row).is_none().then_some(report)
     }
 
-    /// Why the master is known not to serve in this epoch any more.
+    /// Returns the reason if the master is known to have stopped serving in this epoch.
     fn vacancy(&self, row: &ControllerBrokerGroupState) -> Option<ElectionReason> {
         let report = &self.sessions.replicas.get(&row.master)?.last_heartbeat;
         if report.session != row.master_session {
@@ -526,7 +583,8 @@ impl<'a> BrokerGroupElectionView<'a> {
             .then_some(ElectionReason::MasterResigned)
     }
 
-    /// Whether the only eligible member cannot begin an epoch, so that no other one can catch up.
+    /// Whether the only eligible member is unable to serve as master, so that no other member can
+    /// catch up.
     fn is_master_stuck(&self) -> bool {
         self.row().is_some_and(|row| {
             let may_succeed = |r: &ReplicaHeartbeat| {
@@ -566,7 +624,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         Some(self.sessions.switchover.filter(is_current)?.successor)
     }
 
-    /// Orders logs, the most complete one last.
+    /// A sort key by which the member with the most complete log comes last.
     fn log_rank(&self, report: &ReplicaHeartbeat) -> impl Ord + use<> {
         // A master goes on appending, so its report may be older than that of its slave.
         let is_leading = report.activity == ReplicaActivityInEpoch::Leading;
@@ -599,17 +657,19 @@ impl<'a> BrokerGroupElectionView<'a> {
         ids.len() > 1
     }
 
-    /// The member that must be elected now.
+    /// Returns the member to elect now and the reason, or `None` if no election is due or possible.
     fn winner(&self) -> Option<(&'a ReplicaHeartbeat, ElectionReason)> {
-        let longest_log = |reason| {
+        let elect_longest_log = |reason| {
             let best = self.alive().max_by_key(|report| self.log_rank(report))?;
             (self.missing_members() == 0 && !self.has_several_logs()).then_some((best, reason))
         };
         let Some(row) = self.row() else {
-            return longest_log(ElectionReason::Created);
+            return elect_longest_log(ElectionReason::Created);
         };
+
+        // Prefer an eligible member, whose election loses no confirmed message.
         let vacancy = self.vacancy(row);
-        let requested = self.requested_successor(row);
+        let requested_id = self.requested_successor(row);
         let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
         let is_following =
             |report: &ReplicaHeartbeat| report.activity == ReplicaActivityInEpoch::Following;
@@ -618,24 +678,30 @@ impl<'a> BrokerGroupElectionView<'a> {
             .filter(|report| is_eligible(row, report))
             .filter(|report| vacancy.is_some() || self.has_lost_master(row, report))
             .max_by_key(|report| {
-                let is_new = !has_resigned || report.id != row.master;
-                let is_requested = requested == Some(report.id);
-                (report.may_lead, is_requested, is_new, self.log_rank(report))
+                let is_not_resigning = !has_resigned || report.id != row.master;
+                let is_requested = requested_id == Some(report.id);
+                (
+                    report.may_lead,
+                    is_requested,
+                    is_not_resigning,
+                    self.log_rank(report),
+                )
             });
+
         match (best, vacancy) {
-            (Some(best), _) if has_resigned && requested == Some(best.id) => {
+            (Some(best), _) if has_resigned && requested_id == Some(best.id) => {
                 Some((best, ElectionReason::Requested))
             }
             (Some(best), _) => Some((best, vacancy.unwrap_or(ElectionReason::MasterLost))),
             // The log of a slave that still follows may be longer than it has reported.
             (None, Some(_)) if !self.alive().any(is_following) => {
-                longest_log(ElectionReason::LongestLog)
+                elect_longest_log(ElectionReason::LongestLog)
             }
             (None, _) => None,
         }
     }
 
-    /// The row after an election.
+    /// Returns the group's state after the election of `winner`.
     fn elect(
         &self,
         winner: &ReplicaHeartbeat,
@@ -648,26 +714,41 @@ impl<'a> BrokerGroupElectionView<'a> {
                 .values()
                 .map(|member| &member.last_heartbeat)
         };
-        let epochs = reports().map(|report| report.seen_epoch.max(report.last_epoch));
-        let versions = reports().map(|report| report.seen_state_version);
+
+        // The new epoch and version must exceed all that are committed or that a member has seen.
+        let committed_epoch = self.committed_state.map_or(0, |row| row.epoch);
+        let highest_epoch = reports()
+            .map(|report| report.seen_epoch.max(report.last_epoch))
+            .fold(committed_epoch, u64::max);
+        let committed_version = self.committed_state.map_or(0, |row| row.version);
+        let highest_version = reports()
+            .map(|report| report.seen_state_version)
+            .fold(committed_version, u64::max);
+
+        // A clean election keeps the in-sync set, and marks its dead or ineligible members as
+        // leaving.
         let mut in_sync = BTreeSet::from([winner.id]);
         let mut leaving_in_sync = BTreeSet::new();
-        if let Some(row) = self.row().filter(|_| reason.is_clean()) {
+        if let Some(row) = self.row()
+            && reason.is_clean()
+        {
             let stays = |id: &ReplicaId| self.alive().any(|r| r.id == *id && is_eligible(row, r));
             in_sync.extend(&row.in_sync);
             leaving_in_sync.extend(row.in_sync.iter().filter(|id| !stays(id)));
         }
+
         let mut members = self
             .committed_state
             .map(|r| r.members.clone())
             .unwrap_or_default();
         members.extend(self.alive().map(|r| (r.id, r.addresses.clone())));
+
         ControllerBrokerGroupState {
             cluster: winner.cluster.clone(),
             broker_name: self.broker_name.to_owned(),
-            version: 1 + versions.fold(self.committed_state.map_or(0, |row| row.version), u64::max),
+            version: highest_version + 1,
             log_id: winner.log_id.unwrap_or(winner.session),
-            epoch: 1 + epochs.fold(self.committed_state.map_or(0, |row| row.epoch), u64::max),
+            epoch: highest_epoch + 1,
             master: winner.id,
             master_session: winner.session,
             election_timeout: winner.election_timeout,
@@ -682,11 +763,14 @@ impl<'a> BrokerGroupElectionView<'a> {
         }
     }
 
-    /// The row with the current members and the master's proposal, if that is a change.
+    /// Returns the next version of `row`, with the current members and the master's proposed
+    /// in-sync set, or `None` if there is nothing to commit.
     fn update(&self, row: &ControllerBrokerGroupState) -> Option<ControllerBrokerGroupState> {
         let mut next = row.clone();
         next.members
             .extend(self.alive().map(|r| (r.id, r.addresses.clone())));
+
+        // Accept a proposal only from a master that has seen the current version.
         let master = self
             .master(row)
             .filter(|r| r.seen_state_version == row.version);
@@ -697,30 +781,46 @@ impl<'a> BrokerGroupElectionView<'a> {
             next.in_sync = proposed.chain([row.master]).collect();
             next.leaving_in_sync.clear();
         }
+
         // After a power cut, a group must not wait for members that were removed or replaced.
-        let replicas = master.map(|master| master.replicas.max(1));
-        if let Some(replicas) = replicas.filter(|replicas| next.members.len() > *replicas) {
-            let is_alive = |id: &ReplicaId| self.alive().any(|report| report.id == *id);
-            let is_surplus = |id: &ReplicaId| !next.in_sync.contains(id) && !is_alive(id);
-            let mut ids = next.members.keys().copied();
-            // Until the set is complete, only the last member can be told from one that is down.
-            let surplus = if next.in_sync.len() >= replicas {
-                ids.rfind(is_surplus)
-            } else {
-                ids.next_back().filter(is_surplus)
-            };
-            if let Some(id) = surplus {
-                next.members.remove(&id);
-            }
+        if let Some(master) = master
+            && let Some(id) = self.surplus_member(&next, master.replicas.max(1))
+        {
+            next.members.remove(&id);
         }
-        // A new version ends a proposal, whatever has become of it.
+
+        // A proposal always gets a new version, even if nothing changes: that is how the master
+        // learns that it was decided.
         (next != *row || proposal.is_some()).then(|| ControllerBrokerGroupState {
             version: row.version + 1,
             ..next
         })
     }
 
-    /// The member for which the master shall resign.
+    /// Returns a member to remove from `state`, if the group has more than `replicas` members. Only
+    /// a member that is neither running nor in sync is removed.
+    fn surplus_member(
+        &self,
+        state: &ControllerBrokerGroupState,
+        replicas: usize,
+    ) -> Option<ReplicaId> {
+        if state.members.len() <= replicas {
+            return None;
+        }
+
+        let is_alive = |id: &ReplicaId| self.alive().any(|report| report.id == *id);
+        let is_surplus = |id: &ReplicaId| !state.in_sync.contains(id) && !is_alive(id);
+        let mut ids = state.members.keys().copied();
+        if state.in_sync.len() >= replicas {
+            ids.rfind(is_surplus)
+        } else {
+            // While the in-sync set is incomplete, a missing member may just be down. Only the one
+            // with the highest id is taken to be surplus.
+            ids.next_back().filter(is_surplus)
+        }
+    }
+
+    /// The member in whose favour the master should resign, if any.
     fn successor(&self, row: &ControllerBrokerGroupState) -> Option<ReplicaId> {
         let master = self.master(row)?;
         let requested = self.requested_successor(row);
@@ -735,7 +835,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         Some(best.id)
     }
 
-    /// Whether members may still be looking for this leader.
+    /// Whether this leader is so new that members may not have found it yet.
     fn is_listening(&self, row: &ControllerBrokerGroupState) -> bool {
         self.now.saturating_sub(self.controller_leader_since) < row.election_timeout.duration()
     }
@@ -753,20 +853,23 @@ impl<'a> BrokerGroupElectionView<'a> {
         let has_reported = |row: &ControllerBrokerGroupState| {
             row.in_sync.iter().all(|id| members.contains_key(id))
         };
-        let longest = members
+        if !self.row().is_some_and(has_reported) {
+            return ForcedElectionLostBytes(None);
+        }
+
+        let longest_end = members
             .values()
             .map(|member| member.last_heartbeat.max_phy_offset)
             .max();
-        let known = longest.filter(|_| self.row().is_some_and(has_reported));
-        ForcedElectionLostBytes(known.map(|end| end.saturating_sub(report.max_phy_offset)))
+        ForcedElectionLostBytes(longest_end.map(|end| end.saturating_sub(report.max_phy_offset)))
     }
 
     /// Why the group has no master, and the remedy.
     fn problem(&self) -> Option<String> {
         let name = self.broker_name;
-        let missing = self.missing_members();
-        let missing = protocol::wording::plural(missing, "member");
+        let missing = protocol::wording::plural(self.missing_members(), "member");
         let remedy = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
+
         if self.has_several_logs() && self.row().is_none_or(|row| self.vacancy(row).is_some()) {
             return Some(format!(
                 "the members have logs of different origin, for example from a backup or from fixed roles: choose one with `rocketctl promote {name} --to MEMBER --accept-loss`"
@@ -777,16 +880,20 @@ impl<'a> BrokerGroupElectionView<'a> {
                 "the first election needs all members, and lacks the report of {missing}: start them all, {remedy}"
             ));
         };
+
         let master = row.member_name(row.master);
         if self.is_master_stuck() {
             return Some(format!(
                 "only {master} is in sync, and it cannot serve: free or repair its disk, {remedy}"
             ));
         }
-        let is_unheard = !self.sessions.replicas.contains_key(&row.master);
-        if self.master(row).is_some() || is_unheard && self.is_listening(row) {
+
+        let may_still_report =
+            !self.sessions.replicas.contains_key(&row.master) && self.is_listening(row);
+        if self.master(row).is_some() || may_still_report {
             return None;
         }
+
         Some(if self.alive().any(|report| is_eligible(row, report)) {
             format!("{master}, the master, does not reach the controller")
         } else if self.alive().any(|report| row.in_sync.contains(&report.id)) {

@@ -1,4 +1,4 @@
-//! Where each epoch begins in a member's log, and where two logs part (Kafka's KIP-101).
+//! Where each epoch begins in a member's log, and where two logs diverge (Kafka's KIP-101).
 
 use serde::{Deserialize, Serialize};
 
@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 pub struct MasterEpochStartOffset {
     /// The epoch.
     pub epoch: u64,
-    /// The end of its master's log when that was elected, in bytes.
+    /// The end of the master's log at the time of its election, in bytes.
     #[serde(rename = "start")]
     pub start_offset: u64,
 }
 
-/// The text is not that of [`MasterEpochHistory::encode`].
+/// The text is not a valid result of [`MasterEpochHistory::encode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("its count, checksum or order is wrong")]
 pub struct EpochHistoryParseError;
 
-/// The epochs of a log, the oldest first. Their numbers may have gaps. A slave has the list of its
-/// master, so the last ones may begin behind the end of its log.
+/// The epochs of a log, oldest first. Their numbers may have gaps. A slave copies its master's
+/// history, so the last epochs may begin past the end of the slave's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterEpochHistory(Vec<MasterEpochStartOffset>);
 
@@ -30,10 +30,11 @@ impl MasterEpochHistory {
     /// If the text is damaged.
     pub fn decode(text: &str) -> Result<Self, EpochHistoryParseError> {
         let lines: Vec<&str> = text.lines().collect();
-        let [count, stored, entries @ ..] = &lines[..] else {
+        let [count, stored_checksum, entry_lines @ ..] = &lines[..] else {
             return Err(EpochHistoryParseError);
         };
-        let entry = |line: &&str| {
+
+        let parse_entry = |line: &&str| {
             let (epoch, start) = line.split_once('-')?;
             let epoch = epoch.parse().ok()?;
             let start_offset = start.parse().ok()?;
@@ -42,18 +43,23 @@ impl MasterEpochHistory {
                 start_offset,
             })
         };
-        let list: Option<Vec<_>> = entries.iter().map(entry).collect();
-        let is_intact = |list: &Vec<MasterEpochStartOffset>| {
-            count.parse() == Ok(list.len())
-                && stored.parse() == Ok(checksum(&list_lines(list)))
-                && list.is_sorted_by(|a, b| a.epoch < b.epoch && a.start_offset <= b.start_offset)
-        };
-        list.filter(is_intact)
-            .map(Self)
-            .ok_or(EpochHistoryParseError)
+        let list: Vec<_> = entry_lines
+            .iter()
+            .map(parse_entry)
+            .collect::<Option<_>>()
+            .ok_or(EpochHistoryParseError)?;
+
+        let is_intact = count.parse() == Ok(list.len())
+            && stored_checksum.parse() == Ok(checksum(&list_lines(&list)))
+            && list.is_sorted_by(|a, b| a.epoch < b.epoch && a.start_offset <= b.start_offset);
+        if !is_intact {
+            return Err(EpochHistoryParseError);
+        }
+        Ok(Self(list))
     }
 
-    /// The text of that file: the count, the checksum, and a line `epoch-start` for each epoch.
+    /// Returns the text of an `epochFileCheckpoint`: the count, the checksum, and a line
+    /// `epoch-start` for each epoch.
     pub fn encode(&self) -> String {
         let lines = list_lines(&self.0);
         format!("{}\n{}\n{lines}", self.0.len(), checksum(&lines))
@@ -75,9 +81,10 @@ impl MasterEpochHistory {
         end: u64,
     ) -> impl DoubleEndedIterator<Item = (MasterEpochStartOffset, u64)> {
         let entries = &self.0[..self.0.partition_point(|entry| entry.start_offset <= end)];
-        let end_of = move |at: usize| entries.get(at + 1).map_or(end, |next| next.start_offset);
+        let end_of =
+            move |index: usize| entries.get(index + 1).map_or(end, |next| next.start_offset);
         let numbered = entries.iter().enumerate();
-        numbered.map(move |(at, entry)| (*entry, end_of(at)))
+        numbered.map(move |(index, entry)| (*entry, end_of(index)))
     }
 
     /// The last epoch of a log that ends at `end`; 0 if there is none.
@@ -98,8 +105,9 @@ impl MasterEpochHistory {
         self.0 = kept.map(|(entry, _)| entry).chain([next]).collect();
     }
 
-    /// Up to where this log and another one are equal: the end of the last epoch that both have, in
-    /// the log in which it is shorter. `None` if they have no epoch in common.
+    /// Returns the offset up to which this log and another one are equal: the end of their last
+    /// common epoch, in the log where that epoch is shorter. Returns `None` if they have no epoch
+    /// in common.
     pub fn common_end(&self, end: u64, other: &Self, other_end: u64) -> Option<u64> {
         self.ranges(end).rev().find_map(|(entry, end)| {
             let (_, other_end) = other.ranges(other_end).find(|(other, _)| *other == entry)?;
@@ -107,7 +115,8 @@ impl MasterEpochHistory {
         })
     }
 
-    /// Where the part of a log ends that lies before all of its epochs.
+    /// Where the first epoch begins in a log that ends at `end`; `end` if no epoch has begun by
+    /// then.
     pub fn first_start(&self, end: u64) -> u64 {
         self.0
             .first()

@@ -1,16 +1,17 @@
 //! A master's view of its slaves in one epoch: for whom it waits, and what it proposes.
 //!
-//! The master waits for every member that the controller could elect. So it waits for a joining
-//! slave before it proposes it, and for a leaving one until the controller has committed that. This
-//! fences a former master without a clock: its successor does not acknowledge to it any more.
+//! The master waits for the acknowledgement of every member that the controller could elect. It
+//! therefore starts waiting for a joining slave before it proposes that slave, and keeps waiting
+//! for a leaving slave until the controller has committed the removal. This fences a former master
+//! without a clock, because its successor no longer acknowledges its messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use protocol::controller::{ElectionTimeout, ReplicaId};
 
-/// The master begins to wait for a slave that is at most this far behind. Under load no slave ever
-/// has the whole log.
+/// The master starts waiting for a slave that lags by at most this much. Some lag must be allowed,
+/// because under load a slave never has the whole log.
 const MAX_JOIN_LAG: Duration = Duration::from_millis(500);
 
 /// One replication connection of a slave.
@@ -23,16 +24,18 @@ pub struct SlaveReplicationConnectionId {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SlaveProgress {
-    /// Number of its connections in this epoch.
+    /// How many connections the slave has opened in this epoch. Identifies the current one.
     connection_serial: u64,
     is_connection_closed: bool,
     is_joining_sync_state_set: bool,
     acked_offset: u64,
-    /// The slave has all that the master had at this time.
+    /// The slave has everything that the master had at this time.
     caught_up_at: Option<Duration>,
-    /// A later time, and the end of the master's log then.
-    catch_up_target_time_and_offset: (Duration, u64),
-    /// When the last heartbeat was sent that it has confirmed.
+    /// The value that `caught_up_at` takes once the slave reaches `catch_up_target_offset`.
+    catch_up_target_time: Duration,
+    /// The end of the master's log at `catch_up_target_time`.
+    catch_up_target_offset: u64,
+    /// When the master sent the last heartbeat that the slave has confirmed.
     lease_confirmed_at: Option<Duration>,
 }
 
@@ -43,13 +46,15 @@ impl SlaveProgress {
     }
 }
 
-/// What a master may show and acknowledge.
+/// The limits on what a master may deliver to consumers and acknowledge to producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MasterAckAndReadLimits {
-    /// Every member that could be elected has the log up to here; `u64::MAX` if the master is the
-    /// only one. Consumers see nothing behind it.
+    /// Every member that could be elected has the log up to this offset; `u64::MAX` if the master
+    /// is the only such member. Consumers see nothing past it.
     pub confirm_offset: u64,
-    /// The same, if these members are at least as many as required; else 0. A send needs both.
+    /// The lowest offset that the members which could be elected have acknowledged, or 0 if there
+    /// are fewer of them than required. A message is acknowledged only when both this and
+    /// `confirm_offset` cover it.
     pub min_replicas_acked_offset: u64,
     /// Whether enough members are in sync to accept sends.
     pub has_enough_in_sync_replicas: bool,
@@ -57,17 +62,20 @@ pub struct MasterAckAndReadLimits {
     pub master_lease_until: Option<Duration>,
 }
 
-/// See the description of this module. All times are on the master's monotonic clock.
+/// Tracks the progress of a master's slaves in one epoch, and proposes changes to the in-sync set.
+/// All times are on the master's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct SyncStateSetTracker {
     master: ReplicaId,
     /// A slave leaves the in-sync set when it is this far behind.
     election_timeout: ElectionTimeout,
     committed_set: BTreeSet<ReplicaId>,
-    /// Counts as both committed and refused until the group's state has a new version.
+    /// The in-sync set that awaits the controller's decision. Until the group's state has a new
+    /// version, the master must allow for both outcomes: committed and rejected.
     proposed_set: Option<BTreeSet<ReplicaId>>,
     slaves: BTreeMap<ReplicaId, SlaveProgress>,
-    /// Never decreases. It is out of date while the master waits for nobody.
+    /// The highest offset confirmed so far, which never decreases. It is stale while the master
+    /// waits for no slave.
     confirm_offset: u64,
     lease_confirmed_by_controller_at: Option<Duration>,
 }
@@ -79,7 +87,7 @@ impl SyncStateSetTracker {
         election_timeout: ElectionTimeout,
         now: Duration,
     ) -> Self {
-        let awaited = SlaveProgress {
+        let initial_progress = SlaveProgress {
             caught_up_at: Some(now),
             ..SlaveProgress::default()
         };
@@ -89,13 +97,13 @@ impl SyncStateSetTracker {
             election_timeout,
             committed_set: in_sync.clone(),
             proposed_set: None,
-            slaves: slaves.map(|id| (*id, awaited)).collect(),
+            slaves: slaves.map(|id| (*id, initial_progress)).collect(),
             confirm_offset: 0,
             lease_confirmed_by_controller_at: None,
         }
     }
 
-    /// Lets the next proposal leave this slave out, unless it connects first.
+    /// Makes the next proposal omit this slave, unless it connects first.
     pub(crate) fn give_up(&mut self, member: ReplicaId) {
         self.slaves.insert(member, SlaveProgress::default());
     }
@@ -104,9 +112,10 @@ impl SyncStateSetTracker {
         self.proposed_set.as_ref()
     }
 
-    /// Takes the in-sync set of a new version of the group's state.
+    /// Adopts the in-sync set of a new version of the group's state, which ends any proposal.
     pub(crate) fn set_committed(&mut self, in_sync: &BTreeSet<ReplicaId>) {
-        (self.committed_set, self.proposed_set) = (in_sync.clone(), None);
+        self.committed_set = in_sync.clone();
+        self.proposed_set = None;
         for id in in_sync.iter().filter(|id| **id != self.master) {
             self.slaves
                 .entry(*id)
@@ -120,8 +129,8 @@ impl SyncStateSetTracker {
             self.lease_confirmed_by_controller_at.max(Some(sent_at));
     }
 
-    /// Notes a new connection of a slave, which replaces its former one. Its log is a beginning of
-    /// the master's, which ends at `end`.
+    /// Records a new connection of a slave, which replaces its previous one. The slave's log ends
+    /// at `position` and is a prefix of the master's log, which ends at `end`.
     pub fn connect(
         &mut self,
         replica_id: ReplicaId,
@@ -131,14 +140,13 @@ impl SyncStateSetTracker {
     ) -> SlaveReplicationConnectionId {
         let slave = self.slaves.entry(replica_id).or_default();
         slave.connection_serial += 1;
-        (
-            slave.is_connection_closed,
-            slave.catch_up_target_time_and_offset,
-        ) = (false, (now, end));
-        let serial = slave.connection_serial;
+        slave.is_connection_closed = false;
+        slave.catch_up_target_time = now;
+        slave.catch_up_target_offset = end;
+
         let connection = SlaveReplicationConnectionId {
             replica_id,
-            connection_serial: serial,
+            connection_serial: slave.connection_serial,
         };
         self.report(connection, position, end, now);
         connection
@@ -149,8 +157,8 @@ impl SyncStateSetTracker {
         (slave.connection_serial == connection.connection_serial).then_some(slave)
     }
 
-    /// Notes that a slave has the log up to `position`. Returns false if its connection was
-    /// replaced.
+    /// Records that a slave has the log up to `position`, while the master's log ends at `end`.
+    /// Returns false if the connection has been replaced.
     pub fn report(
         &mut self,
         connection: SlaveReplicationConnectionId,
@@ -161,20 +169,22 @@ impl SyncStateSetTracker {
         let Some(slave) = self.slave(connection) else {
             return false;
         };
+
         slave.acked_offset = position;
-        if position >= slave.catch_up_target_time_and_offset.1 {
-            let reached = if position >= end {
+        if position >= slave.catch_up_target_offset {
+            let caught_up_at = if position >= end {
                 now
             } else {
-                slave.catch_up_target_time_and_offset.0
+                slave.catch_up_target_time
             };
-            (slave.caught_up_at, slave.catch_up_target_time_and_offset) =
-                (Some(reached), (now, end));
+            slave.caught_up_at = Some(caught_up_at);
+            slave.catch_up_target_time = now;
+            slave.catch_up_target_offset = end;
         }
         true
     }
 
-    /// Notes that a slave has confirmed the heartbeat that was sent at this time.
+    /// Records that a slave has confirmed the heartbeat that was sent at `sent_at`.
     pub fn confirm_heartbeat(
         &mut self,
         connection: SlaveReplicationConnectionId,
@@ -185,13 +195,14 @@ impl SyncStateSetTracker {
         }
     }
 
-    /// Notes that a connection has closed.
+    /// Records that a connection has closed.
     pub fn disconnect(&mut self, connection: SlaveReplicationConnectionId) {
         if let Some(slave) = self.slave(connection) {
             slave.is_connection_closed = true;
         }
     }
 
+    /// The slaves whose acknowledgements the master waits for: in sync, proposed or joining.
     fn awaited(&self) -> impl Iterator<Item = &SlaveProgress> + Clone {
         let is_proposed = |id| {
             self.proposed_set
@@ -206,13 +217,16 @@ impl SyncStateSetTracker {
             .map(|(_, slave)| slave)
     }
 
-    /// Decides who joins and leaves. Returns true if there is a new proposal.
+    /// Decides which slaves join or leave the in-sync set. Returns true if there is a new proposal.
     ///
-    /// `hold_confirm` is called when the master was alone so far. It must keep what is appended
-    /// from now on from being confirmed, and return the end of the log.
+    /// `hold_confirm` is called when the master starts waiting for a slave after having been alone.
+    /// It must prevent later appends from being confirmed, and return the end of the log.
     pub fn review(&mut self, now: Duration, hold_confirm: impl FnOnce() -> u64) -> bool {
         let max_lag = self.election_timeout.duration();
         let was_alone = self.awaited().next().is_none();
+
+        // A slave starts joining within the strict `MAX_JOIN_LAG`, and may then lag up to
+        // `max_lag`.
         for (id, slave) in &mut self.slaves {
             let lag = if slave.is_joining_sync_state_set {
                 max_lag
@@ -225,18 +239,26 @@ impl SyncStateSetTracker {
         if was_alone && self.awaited().next().is_some() {
             self.confirm_offset = self.confirm_offset.max(hold_confirm());
         }
+
+        // Only one proposal may be pending at a time.
         if self.proposed_set.is_some() {
             return false;
         }
-        let is_wanted = |id, slave: &SlaveProgress| {
+
+        let belongs_in_set = |id, slave: &SlaveProgress| {
             let is_member = self.committed_set.contains(id);
-            slave.is_within(max_lag, now)
-                && (is_member
-                    || slave.is_joining_sync_state_set && slave.acked_offset >= self.confirm_offset)
+            let has_joined =
+                slave.is_joining_sync_state_set && slave.acked_offset >= self.confirm_offset;
+            slave.is_within(max_lag, now) && (is_member || has_joined)
         };
-        let wanted = self.slaves.iter().filter(|(id, s)| is_wanted(*id, s));
-        let wanted: BTreeSet<_> = wanted.map(|(id, _)| *id).chain([self.master]).collect();
-        self.proposed_set = (wanted != self.committed_set).then_some(wanted);
+        let next_set: BTreeSet<_> = self
+            .slaves
+            .iter()
+            .filter(|(id, slave)| belongs_in_set(*id, slave))
+            .map(|(id, _)| *id)
+            .chain([self.master])
+            .collect();
+        self.proposed_set = (next_set != self.committed_set).then_some(next_set);
         self.proposed_set.is_some()
     }
 
@@ -251,27 +273,33 @@ impl SyncStateSetTracker {
                 .is_some_and(|end| end + timeout < now)
     }
 
-    /// The current marks. `required` is the least number of in-sync members, with the master.
+    /// Advances the confirm offset and returns the current limits. `required` is the minimum number
+    /// of in-sync members, including the master.
     pub fn marks(&mut self, required: usize) -> MasterAckAndReadLimits {
-        let least = self.awaited().map(|slave| slave.acked_offset).min();
+        let min_acked_offset = self.awaited().map(|slave| slave.acked_offset).min();
         debug_assert!(
             self.committed_set
                 .iter()
                 .chain(self.proposed_set.iter().flatten())
                 .filter(|id| **id != self.master)
-                .all(|id| least.is_some_and(|least| least <= self.slaves[id].acked_offset)),
+                .all(|id| min_acked_offset.is_some_and(
+                    |min_acked_offset| min_acked_offset <= self.slaves[id].acked_offset
+                )),
             "the master waits for every member that could be elected"
         );
-        self.confirm_offset = self.confirm_offset.max(least.unwrap_or(0));
+        self.confirm_offset = self.confirm_offset.max(min_acked_offset.unwrap_or(0));
         let has_enough_in_sync = 1 + self.awaited().count() >= required;
-        let by_slaves = self.awaited().map(|slave| slave.lease_confirmed_at).min();
-        let confirmed_at = by_slaves
+
+        // Either all awaited slaves together or the controller can renew the lease.
+        let confirmed_by_slaves_at = self.awaited().map(|slave| slave.lease_confirmed_at).min();
+        let confirmed_at = confirmed_by_slaves_at
             .flatten()
             .max(self.lease_confirmed_by_controller_at);
+
         MasterAckAndReadLimits {
-            confirm_offset: least.map_or(u64::MAX, |_| self.confirm_offset),
+            confirm_offset: min_acked_offset.map_or(u64::MAX, |_| self.confirm_offset),
             min_replicas_acked_offset: if has_enough_in_sync {
-                least.unwrap_or(u64::MAX)
+                min_acked_offset.unwrap_or(u64::MAX)
             } else {
                 0
             },
@@ -292,7 +320,7 @@ mod tests {
             SyncStateSetTracker::new(1, &BTreeSet::from([1]), ElectionTimeout::default(), now);
         assert_eq!(tracker.marks(1).confirm_offset, u64::MAX);
         let slave = tracker.connect(2, 100, 100, now);
-        // The master has confirmed more on its own meanwhile.
+        // Meanwhile, the master has confirmed more on its own.
         assert!(!tracker.review(now, || 150));
         assert_eq!(tracker.marks(1).confirm_offset, 150);
         tracker.report(slave, 150, 200, now);

@@ -1,10 +1,10 @@
 //! The decisions of controller mode, in which name servers elect the master of each broker group
-//! (`docs/adr/0010-failover.md`). Nothing here has a clock, a socket, a thread or a file.
+//! (`docs/adr/0010-failover.md`). This crate uses no clocks, sockets, threads or files.
 //!
 //! * [`table`]: the state that the name servers replicate with Raft.
 //! * [`election`]: what their leader decides from the heartbeats of the members.
 //! * [`member`]: what a broker decides from the responses. [`in_sync`] is a master's view of its
-//!   slaves, and [`epochs`] finds where two logs part.
+//!   slaves, and [`epochs`] finds where two logs diverge.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![warn(missing_docs, clippy::missing_errors_doc)]
@@ -19,7 +19,7 @@ pub mod table;
 
 /// Interval of a member's heartbeats to the controller, and of a master's to its slaves.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Limit of members in one group.
+/// Maximum number of members in one group.
 pub const MAX_MEMBERS: usize = 16;
-/// Limit of groups of one controller.
+/// Maximum number of groups that one controller manages.
 pub const MAX_GROUPS: usize = 1_024;

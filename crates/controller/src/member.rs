@@ -1,5 +1,5 @@
-//! What a broker does in its group, from the controller's responses and what it hears of its
-//! master.
+//! Decides a broker's role in its group, based on the controller's responses and on its contact
+//! with the master.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,22 +14,23 @@ use crate::MAX_MEMBERS;
 use crate::epochs::MasterEpochHistory;
 use crate::in_sync::SyncStateSetTracker;
 
-/// An elected member resigns if it has not begun its epoch after this many election timeouts: its
-/// disk may hang.
+/// An elected member resigns if it has not begun its epoch after this many election timeouts,
+/// because its disk may be hanging.
 const BEGIN_EPOCH_TIMEOUTS: f64 = 2.5;
 
 /// What a member keeps on its volume, besides its id and its epochs. Backups leave it out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaLocalPersistentState {
-    /// As [`ReplicaHeartbeat::log_id`].
+    /// See [`ReplicaHeartbeat::log_id`].
     pub log_id: Option<u64>,
-    /// As [`ReplicaHeartbeat::is_trusted`].
+    /// See [`ReplicaHeartbeat::is_trusted`].
     pub is_trusted: bool,
-    /// The number of members in the last state of the group that it has seen.
+    /// The number of members in the last group state that this member has seen.
     #[serde(rename = "members")]
     pub replica_count: usize,
-    /// The version of that state. It shows when the name servers have got older volumes.
+    /// The version of the last group state that this member has seen. It reveals when the name
+    /// servers were restored from older volumes.
     #[serde(rename = "seenVersion")]
     pub seen_state_version: u64,
 }
@@ -37,7 +38,7 @@ pub struct ReplicaLocalPersistentState {
 /// What a member must do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AssignedReplicaRole {
-    /// Neither of the others.
+    /// Neither lead nor follow for now.
     #[default]
     Wait,
     /// Be the master of this epoch.
@@ -46,10 +47,11 @@ pub enum AssignedReplicaRole {
     Follow(u64, ReplicaAddresses),
 }
 
-/// See the description of this module. All times are on the member's monotonic clock.
+/// The failover state of one member: builds its heartbeats, and derives its role from the
+/// controller's responses. All times are on the member's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct ReplicaFailoverStateMachine {
-    /// Its last report. The identity and the activity are kept here.
+    /// The last heartbeat. It also holds the member's identity and its current activity.
     last_sent_heartbeat: ReplicaHeartbeat,
     persisted_state: ReplicaLocalPersistentState,
     epochs: MasterEpochHistory,
@@ -57,9 +59,9 @@ pub struct ReplicaFailoverStateMachine {
     switchover_successor: Option<ReplicaId>,
     /// Why the controller has no master for the group, or why its state does not fit this log.
     no_master_reason: Option<String>,
-    /// When it heard of the current epoch, or from its master.
+    /// When the member learned of the current epoch, or last heard from its master.
     last_heard_from_master_at: Duration,
-    /// The controller may have a report that the master is lost, and may act on it.
+    /// Whether the controller may hold our report that the master is lost, and may act on it.
     has_reported_master_lost: bool,
     /// When the controller last said that it does not hear the master.
     controller_lost_master_at: Option<Duration>,
@@ -67,8 +69,8 @@ pub struct ReplicaFailoverStateMachine {
 }
 
 impl ReplicaFailoverStateMachine {
-    /// A member that starts. Of `identity`, the names, the id, the session, the addresses and the
-    /// election timeout count.
+    /// Creates the state of a starting member. Only the names, id, session, addresses and election
+    /// timeout of `identity` are used.
     pub fn new(
         identity: ReplicaHeartbeat,
         stored: ReplicaLocalPersistentState,
@@ -88,32 +90,32 @@ impl ReplicaFailoverStateMachine {
         }
     }
 
-    /// Its id; 0 until the group has a state that lists it.
+    /// The member's id; 0 until the group has a state that lists it.
     pub fn id(&self) -> ReplicaId {
         self.last_sent_heartbeat.id
     }
 
-    /// Its last report, with its current activity.
+    /// The member's last heartbeat, with its current activity.
     pub fn last_report(&self) -> &ReplicaHeartbeat {
         &self.last_sent_heartbeat
     }
 
-    /// What must be on its volume.
+    /// The state that the caller must persist on the member's volume.
     pub fn stored(&self) -> ReplicaLocalPersistentState {
         self.persisted_state
     }
 
-    /// The epochs of its log.
+    /// The epochs of the member's log.
     pub fn epochs(&self) -> &MasterEpochHistory {
         &self.epochs
     }
 
-    /// The newest state of the group that it has seen.
+    /// The newest state of the group that the member has seen.
     pub fn state(&self) -> Option<&ControllerBrokerGroupState> {
         self.broker_group_state.as_ref()
     }
 
-    /// The election timeout of the group, or its own while it knows of no master.
+    /// The group's election timeout, or the member's own while it knows of no master.
     pub fn election_timeout(&self) -> ElectionTimeout {
         self.broker_group_state
             .as_ref()
@@ -122,18 +124,18 @@ impl ReplicaFailoverStateMachine {
             })
     }
 
-    /// The member for which this master shall resign.
+    /// The member in whose favour this master should resign, if any.
     pub fn successor(&self) -> Option<ReplicaId> {
         self.switchover_successor
     }
 
-    /// Why it cannot lead or follow, as far as the controller's last response shows.
+    /// Why the member can neither lead nor follow, according to the controller's last response.
     pub fn problem(&self) -> Option<&str> {
         self.no_master_reason.as_deref()
     }
 
-    /// Its next heartbeat. `log` is the part of the log that it has; `total_replicas` is the
-    /// configured size of the group, or 1.
+    /// Builds the next heartbeat. `log` is the range of the log that the member has;
+    /// `total_replicas` is the configured size of the group, or 1.
     pub fn report(
         &mut self,
         log: Range<u64>,
@@ -141,43 +143,20 @@ impl ReplicaFailoverStateMachine {
         may_lead: bool,
         now: Duration,
     ) -> ReplicaHeartbeat {
-        use ReplicaActivityInEpoch::{
-            Following, Leading, MasterRefused, MasterSilent, Resigned, Waiting,
-        };
-        let silence = now.saturating_sub(self.last_heard_from_master_at);
-        let timeout = self.election_timeout().duration();
-        let is_late = silence >= timeout.mul_f64(BEGIN_EPOCH_TIMEOUTS);
-        if is_late
-            && self.last_sent_heartbeat.activity == Leading
-            && self.sync_state_set_tracker.is_none()
-        {
-            self.last_sent_heartbeat.activity = Resigned;
-        }
-        let is_silent = silence >= timeout;
-        if is_silent
-            && self.broker_group_state.is_some()
-            && matches!(self.last_sent_heartbeat.activity, Waiting | Following)
-        {
-            self.last_sent_heartbeat.activity = MasterSilent;
-        }
+        self.apply_timeouts(now);
         self.has_reported_master_lost |= matches!(
             self.last_sent_heartbeat.activity,
-            MasterRefused | MasterSilent
+            ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
         );
-        // A store from elsewhere has most likely had a peer, whose log may be longer.
-        let is_foreign = self.persisted_state.log_id.is_none() && !log.is_empty();
-        let id = usize::try_from(self.id()).unwrap_or(0).min(MAX_MEMBERS);
+
+        let replicas = match total_replicas {
+            0 | 1 => self.inferred_replica_count(&log),
+            configured => configured,
+        };
         let state = self.broker_group_state.as_ref();
         self.last_sent_heartbeat = ReplicaHeartbeat {
             sequence: self.last_sent_heartbeat.sequence + 1,
-            replicas: match total_replicas {
-                0 | 1 => {
-                    self.persisted_state
-                        .replica_count
-                        .max(if is_foreign { id.max(2) } else { 1 })
-                }
-                configured => configured,
-            },
+            replicas,
             log_id: self.persisted_state.log_id,
             last_epoch: self.epochs.epoch_at(log.end),
             max_phy_offset: if log.is_empty() { 0 } else { log.end },
@@ -194,7 +173,38 @@ impl ReplicaFailoverStateMachine {
         self.last_sent_heartbeat.clone()
     }
 
-    /// Takes the response to the last report, which was sent at `sent_at`.
+    /// Changes the activity if this member has failed to begin its epoch in time, or if its master
+    /// has been silent for an election timeout.
+    fn apply_timeouts(&mut self, now: Duration) {
+        use ReplicaActivityInEpoch::{Following, Leading, MasterSilent, Resigned, Waiting};
+
+        let silence = now.saturating_sub(self.last_heard_from_master_at);
+        let timeout = self.election_timeout().duration();
+        let activity = &mut self.last_sent_heartbeat.activity;
+
+        let is_beginning_epoch = *activity == Leading && self.sync_state_set_tracker.is_none();
+        if is_beginning_epoch && silence >= timeout.mul_f64(BEGIN_EPOCH_TIMEOUTS) {
+            *activity = Resigned;
+        }
+
+        let expects_master =
+            self.broker_group_state.is_some() && matches!(*activity, Waiting | Following);
+        if expects_master && silence >= timeout {
+            *activity = MasterSilent;
+        }
+    }
+
+    /// The size of the group to report when none is configured.
+    fn inferred_replica_count(&self, log: &Range<u64>) -> usize {
+        // A store that was written outside of controller mode most likely had a peer, whose log may
+        // be longer.
+        let is_foreign = self.persisted_state.log_id.is_none() && !log.is_empty();
+        let id = usize::try_from(self.id()).unwrap_or(0).min(MAX_MEMBERS);
+        let min_count = if is_foreign { id.max(2) } else { 1 };
+        self.persisted_state.replica_count.max(min_count)
+    }
+
+    /// Applies the controller's response to the heartbeat `sent`, which was sent at `sent_at`.
     pub fn accept(
         &mut self,
         sent: &ReplicaHeartbeat,
@@ -203,8 +213,10 @@ impl ReplicaFailoverStateMachine {
         now: Duration,
     ) {
         use ReplicaActivityInEpoch::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
+
         self.has_reported_master_lost = matches!(sent.activity, MasterRefused | MasterSilent);
-        (self.switchover_successor, self.no_master_reason) = (None, response.problem);
+        self.switchover_successor = None;
+        self.no_master_reason = response.problem;
         self.controller_lost_master_at = response.is_master_cut_off.then_some(now);
         let Some(state) = response.state else {
             return;
@@ -212,66 +224,69 @@ impl ReplicaFailoverStateMachine {
         self.last_sent_heartbeat.id = response.id;
         let is_elected =
             state.master == self.id() && state.master_session == self.last_sent_heartbeat.session;
+
+        // Do not join a group whose state does not fit this member's log.
         let is_other_log = self
             .persisted_state
             .log_id
-            .is_some_and(|own| own != state.log_id);
-        if is_other_log && sent.max_phy_offset > 0 || state.epoch < self.epochs.highest() {
+            .is_some_and(|log_id| log_id != state.log_id);
+        let has_foreign_data = is_other_log && sent.max_phy_offset > 0;
+        if has_foreign_data || state.epoch < self.epochs.highest() {
             self.no_master_reason = Some(
-                "this log is newer than that of the group, or the group's was restored or begun again. It is kept: empty this member's volume to let it join".to_owned(),
+                "this member's log is newer than the group's, or the group's log was restored or recreated. The member's log is kept: empty this member's volume to let it join".to_owned(),
             );
             if is_other_log {
-                (
-                    self.broker_group_state,
-                    self.sync_state_set_tracker,
-                    self.last_sent_heartbeat.activity,
-                ) = (None, None, Waiting);
+                self.broker_group_state = None;
+                self.sync_state_set_tracker = None;
+                self.last_sent_heartbeat.activity = Waiting;
             }
             return;
         }
-        let known = self
-            .broker_group_state
-            .as_ref()
-            .map_or((0, 0), |s| (s.epoch, s.version));
-        if (state.epoch, state.version) < known {
+
+        // Ignore a stale state.
+        let (known_epoch, known_version) = self
+            .state()
+            .map_or((0, 0), |known| (known.epoch, known.version));
+        if (state.epoch, state.version) < (known_epoch, known_version) {
             return;
         }
-        if state.epoch > known.0 {
-            // It may have cut its log since it reported that it can be trusted.
+
+        if state.epoch > known_epoch {
+            // The member may have truncated its log since it reported that it can be trusted.
             let may_serve = self.persisted_state.is_trusted || !state.election.reason.is_clean();
             self.last_sent_heartbeat.activity = match (is_elected, may_serve) {
                 (true, true) => Leading,
                 (true, false) => Resigned,
                 (false, _) => Waiting,
             };
-            (self.sync_state_set_tracker, self.last_heard_from_master_at) = (None, now);
+            self.sync_state_set_tracker = None;
+            self.last_heard_from_master_at = now;
         }
+
         if let Some(tracker) = &mut self.sync_state_set_tracker {
             tracker.renew_lease(sent_at);
-            if state.version > known.1 {
+            if state.version > known_version {
                 tracker.set_committed(&state.in_sync);
             }
         }
-        self.switchover_successor = response.successor.filter(|_| is_elected);
-        (
-            self.persisted_state.replica_count,
-            self.persisted_state.seen_state_version,
-        ) = (state.members.len(), state.version);
+
+        self.switchover_successor = if is_elected { response.successor } else { None };
+        self.persisted_state.replica_count = state.members.len();
+        self.persisted_state.seen_state_version = state.version;
         self.broker_group_state = Some(state);
     }
 
-    /// Takes the state that another member has seen, if it has a later epoch with another master.
-    /// A member without the controller can then still follow, and forward its clients.
+    /// Adopts the state that another member has seen, if it has a later epoch with another master.
+    /// A member that cannot reach the controller can then still follow, and forward its clients.
     pub fn learn(&mut self, state: ControllerBrokerGroupState, now: Duration) {
         let is_later = |known: &ControllerBrokerGroupState| {
             known.log_id == state.log_id && known.epoch < state.epoch
         };
         if self.state().is_some_and(is_later) && state.master != self.id() {
-            (
-                self.last_sent_heartbeat.activity,
-                self.last_heard_from_master_at,
-            ) = (ReplicaActivityInEpoch::Waiting, now);
-            (self.sync_state_set_tracker, self.switchover_successor) = (None, None);
+            self.last_sent_heartbeat.activity = ReplicaActivityInEpoch::Waiting;
+            self.last_heard_from_master_at = now;
+            self.sync_state_set_tracker = None;
+            self.switchover_successor = None;
             self.persisted_state.seen_state_version = state.version;
             self.broker_group_state = Some(state);
         }
@@ -284,7 +299,7 @@ impl ReplicaFailoverStateMachine {
             .is_some_and(|tracker| tracker.is_isolated(now))
     }
 
-    /// What it must do now.
+    /// The role that the member must take now.
     pub fn assignment(&self) -> AssignedReplicaRole {
         let Some(state) = &self.broker_group_state else {
             return AssignedReplicaRole::Wait;
@@ -300,9 +315,10 @@ impl ReplicaFailoverStateMachine {
         }
     }
 
-    /// On an elected member whose log is synced and ends with a whole record: adds the epoch. The
-    /// caller saves [`Self::epochs`] and [`Self::stored`], and then calls [`Self::lead`]. Returns
-    /// false if the assignment has changed.
+    /// Adds the epoch to the history of an elected member, whose log must be flushed and end with a
+    /// whole record. Returns false if the assignment has changed.
+    ///
+    /// The caller then saves [`Self::epochs`] and [`Self::stored`], and calls [`Self::lead`].
     pub fn begin_epoch(&mut self, epoch: u64, log: Range<u64>) -> bool {
         let is_current = self.assignment() == AssignedReplicaRole::Lead(epoch);
         if is_current {
@@ -314,34 +330,33 @@ impl ReplicaFailoverStateMachine {
         is_current
     }
 
-    /// Lets slaves connect. The master may serve when its confirm mark has reached the beginning of
-    /// the epoch.
+    /// Allows slaves to connect. The master may serve once its confirm offset has reached the start
+    /// of the epoch.
     pub fn lead(&mut self, epoch: u64, now: Duration) {
         if let Some(state) = &self.broker_group_state
             && self.assignment() == AssignedReplicaRole::Lead(epoch)
         {
             let mut tracker =
                 SyncStateSetTracker::new(self.id(), &state.in_sync, state.election_timeout, now);
-            state
-                .leaving_in_sync
-                .iter()
-                .for_each(|id| tracker.give_up(*id));
+            for id in &state.leaving_in_sync {
+                tracker.give_up(*id);
+            }
             self.sync_state_set_tracker = Some(tracker);
         }
     }
 
     /// The epoch in which slaves may connect to this member.
     pub fn leading_epoch(&self) -> Option<u64> {
-        self.sync_state_set_tracker
-            .as_ref()
-            .and(self.state())
-            .map(|s| s.epoch)
+        self.sync_state_set_tracker.as_ref()?;
+        self.state().map(|state| state.epoch)
     }
 
-    /// The slaves of this master in this epoch.
+    /// The tracker of this master's slaves, if it leads in `epoch`.
     pub fn tracker(&mut self, epoch: u64) -> Option<&mut SyncStateSetTracker> {
-        let is_current = self.leading_epoch() == Some(epoch);
-        self.sync_state_set_tracker.as_mut().filter(|_| is_current)
+        if self.leading_epoch() != Some(epoch) {
+            return None;
+        }
+        self.sync_state_set_tracker.as_mut()
     }
 
     /// Whether this is the master of the epoch, and nobody can have replaced it before `time`.
@@ -358,22 +373,22 @@ impl ReplicaFailoverStateMachine {
             .is_some_and(|tracker| tracker.marks(1).confirm_offset >= end)
     }
 
-    /// Ends the leadership of this epoch for good, so that the controller elects another master.
-    /// The master has acknowledged nothing behind `end`, and will not. Returns false, and goes on
-    /// leading, while a member that could be elected lacks a part of that.
+    /// Permanently ends the leadership of this epoch, so that the controller elects another master.
+    ///
+    /// The caller guarantees that nothing past `end` has been or will be acknowledged. Returns
+    /// false, and keeps leading, while a member that could be elected lacks part of the log up to
+    /// `end`.
     pub fn resign(&mut self, epoch: u64, end: u64) -> bool {
         let is_replicated = self.is_replicated(epoch, end);
         if is_replicated {
-            (
-                self.last_sent_heartbeat.activity,
-                self.sync_state_set_tracker,
-            ) = (ReplicaActivityInEpoch::Resigned, None);
+            self.last_sent_heartbeat.activity = ReplicaActivityInEpoch::Resigned;
+            self.sync_state_set_tracker = None;
         }
         is_replicated
     }
 
-    /// Up to where this log is equal to the master's. `None` if it comes from elsewhere, where the
-    /// same epochs may have had other messages.
+    /// Returns the offset up to which this log equals the master's. Returns `None` if the log has
+    /// another origin, where the same epochs may have had other messages.
     pub fn common_end(
         &self,
         end: u64,
@@ -389,8 +404,10 @@ impl ReplicaFailoverStateMachine {
         is_same_log.then(|| common.unwrap_or(before_epochs))
     }
 
-    /// On a slave whose log is a beginning of the master's: takes the master's epochs. The caller
-    /// saves them and [`Self::stored`] before it copies. Returns false if the epoch is over.
+    /// Adopts the master's epochs on a slave whose log is a prefix of the master's. Returns false
+    /// if the epoch is over.
+    ///
+    /// The caller must save the epochs and [`Self::stored`] before it starts to replicate.
     pub fn adopt(&mut self, epochs: MasterEpochHistory) -> bool {
         let Some(state) = self
             .broker_group_state
@@ -400,18 +417,20 @@ impl ReplicaFailoverStateMachine {
             return false;
         };
         self.persisted_state.is_trusted &= self.persisted_state.log_id == Some(state.log_id);
-        (self.persisted_state.log_id, self.epochs) = (Some(state.log_id), epochs);
+        self.persisted_state.log_id = Some(state.log_id);
+        self.epochs = epochs;
         true
     }
 
-    /// Whether messages that the master lacks may be cut off. In a log from elsewhere they may be
-    /// acknowledged ones, unless the election has compared it with the master's.
+    /// Whether messages that the master lacks may be truncated. In a log of another origin they may
+    /// have been acknowledged, unless the election has compared that log with the master's.
     pub fn may_cut(&self) -> bool {
         let was_compared = |state: &ControllerBrokerGroupState| !state.election.reason.is_clean();
         self.persisted_state.log_id.is_some() || self.state().is_some_and(was_compared)
     }
 
-    /// Must be called, and [`Self::stored`] saved, before a cut that may remove confirmed messages.
+    /// Marks the log as untrusted. Call this, and save [`Self::stored`], before a truncation that
+    /// may remove confirmed messages.
     pub fn distrust(&mut self) {
         self.persisted_state.is_trusted = false;
     }
@@ -422,46 +441,44 @@ impl ReplicaFailoverStateMachine {
         self.state().is_some_and(is_current)
     }
 
-    /// Whether the master counts as silent for lack of the controller. Its lease then runs out.
+    /// Whether this slave treats the master as silent because the master has lost the controller.
+    /// The master's lease then expires.
     fn has_given_up_master(&self, now: Duration) -> bool {
         let timeout = self.election_timeout().duration();
         self.controller_lost_master_at
             .is_some_and(|at| now < at + timeout)
     }
 
-    /// Notes that the master of this epoch has answered a request, so that a slave that cannot copy
-    /// its log does not take it for lost.
+    /// Records that the master of this epoch has responded to a request, so that a slave that
+    /// cannot replicate does not consider the master lost.
     pub fn master_answered(&mut self, epoch: u64, now: Duration) {
         if self.follows(epoch) && !self.has_given_up_master(now) {
-            (
-                self.last_sent_heartbeat.activity,
-                self.last_heard_from_master_at,
-            ) = (ReplicaActivityInEpoch::Waiting, now);
+            self.last_sent_heartbeat.activity = ReplicaActivityInEpoch::Waiting;
+            self.last_heard_from_master_at = now;
         }
     }
 
-    /// Notes a heartbeat of the master of this epoch. Returns whether the slave may confirm it,
+    /// Records a heartbeat of the master of this epoch. Returns whether the slave may confirm it,
     /// which extends the master's lease.
     pub fn master_heard(&mut self, epoch: u64, now: Duration) -> bool {
         if self.has_given_up_master(now) {
             return false;
         }
         if self.follows(epoch) {
-            (
-                self.last_sent_heartbeat.activity,
-                self.last_heard_from_master_at,
-            ) = (ReplicaActivityInEpoch::Following, now);
+            self.last_sent_heartbeat.activity = ReplicaActivityInEpoch::Following;
+            self.last_heard_from_master_at = now;
         }
         self.follows(epoch) && !self.has_reported_master_lost
     }
 
-    /// Notes the master's confirm mark on the current connection, and the end of this log.
+    /// Records the confirm offset that the master sent on the current connection. The slave becomes
+    /// trusted once its own log, which ends at `end`, has caught up.
     pub fn master_confirmed(&mut self, epoch: u64, confirm: u64, end: u64) {
         let is_caught_up = end >= confirm.max(self.epochs.last_start());
         self.persisted_state.is_trusted |= is_caught_up && self.follows(epoch);
     }
 
-    /// Notes that a connection to the master has ended or failed.
+    /// Records that a connection to the master has ended or failed.
     pub fn master_disconnected(&mut self, epoch: u64, is_refused: bool) {
         if self.follows(epoch) {
             self.last_sent_heartbeat.activity = if is_refused {

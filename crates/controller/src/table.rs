@@ -12,9 +12,9 @@ pub struct BrokerGroupStateCompareAndSet {
     /// `brokerName`, which is unique among the clusters of a name server.
     #[serde(rename = "group")]
     pub broker_name: String,
-    /// The version from which the change was decided; `None` if there was no row.
+    /// The version on which the change is based; `None` if there was no row.
     pub expected_version: Option<u64>,
-    /// `None` deletes the row.
+    /// The new row; `None` deletes the row.
     pub state: Option<ControllerBrokerGroupState>,
 }
 

@@ -1,14 +1,17 @@
-//! Makes glibc return freed buffers to the system. With other allocators these do nothing.
+//! Makes glibc return freed buffers to the system. With other allocators, these functions do
+//! nothing.
 
-/// Gives each large buffer a mapping of its own, which ends when the buffer is freed. By default
-/// glibc raises this threshold to the size of the largest buffer that was freed, and then keeps
-/// such buffers in the arena of each thread (`man 3 mallopt`). Call it before threads are started.
+/// Gives each large buffer its own memory mapping, which is unmapped when the buffer is freed. Call
+/// this before any threads are started.
+///
+/// By default, glibc raises the mmap threshold to the size of the largest buffer freed so far, and
+/// then keeps such buffers in each thread's arena (`man 3 mallopt`).
 pub fn configure() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
-        /// Above the buffers that are allocated all the time, such as those of replication.
+        /// Larger than the buffers that are allocated constantly, such as those of replication.
         const MMAP_THRESHOLD_BYTES: i32 = 2 << 20;
-        /// What glibc itself would choose for this threshold.
+        /// The trim threshold that glibc itself would derive from the mmap threshold.
         const TRIM_THRESHOLD_BYTES: i32 = 2 * MMAP_THRESHOLD_BYTES;
         // SAFETY: The calls take only numbers, and change how later allocations are made.
         unsafe {
@@ -18,10 +21,10 @@ pub fn configure() {
     }
 }
 
-/// Returns the free pages between smaller allocations. May take milliseconds.
+/// Returns the free pages between smaller allocations to the system. May take milliseconds.
 pub fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    // SAFETY: It locks the allocator like any allocation, and changes only memory that nobody uses.
+    // SAFETY: The call locks the allocator like any allocation, and changes only unused memory.
     unsafe {
         libc::malloc_trim(0);
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 /// Where container runtimes and systemd mount the hierarchies.
 const ROOT: &str = "/sys/fs/cgroup";
-/// Version 1 has no word for "no limit", but a number near 2^63.
+/// Limits from this value up mean "no limit", which cgroup v1 expresses as a number near 2^63.
 const NO_LIMIT_FROM: u64 = 1 << 60;
 
 /// The lowest limit of this process's control group and its ancestors, in bytes.
@@ -13,8 +13,11 @@ pub fn memory_limit() -> Option<u64> {
     lowest_limit(&read(Path::new("/proc/self/cgroup"))?, read)
 }
 
+/// Returns the lowest memory limit of the given control groups and their ancestors.
+///
 /// `groups` has lines of the form `id:controllers:path`. A container may see its own group at the
-/// root although the path is that of the host; the root is an ancestor, so its limit is found.
+/// root although the path is the host's. Its limit is still found, because the root is an ancestor
+/// of every path.
 fn lowest_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -25,12 +28,14 @@ fn lowest_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<
             }
             _ => return None,
         };
+
         let mount = Path::new(ROOT).join(hierarchy);
         Path::new(path.trim_start_matches('/'))
             .ancestors()
             .filter_map(|group| read(&mount.join(group).join(file))?.trim().parse().ok())
             .min()
     };
+
     let lowest: Option<u64> = groups.lines().filter_map(limit_of).min();
     lowest.filter(|limit| *limit < NO_LIMIT_FROM)
 }

@@ -6,20 +6,21 @@ use std::fmt;
 use runtime::descriptors::{self, ClientPermit};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 
-/// A port with fewer connections may use the reserve of descriptors, so that connections to other
-/// ports cannot keep all its clients out.
+/// A port with fewer connections than this may use the reserve of file descriptors, so that
+/// connections to other ports cannot lock out all of its clients.
 const GUARANTEED_CONNECTIONS: usize = 8;
 
-/// The tasks of a port's connections. Peers that do not identify themselves cannot keep others out:
-/// at a limit, the oldest of them makes room for a new connection.
+/// The tasks of a port's connections. Peers that do not identify themselves cannot lock out others:
+/// when a limit is reached, the oldest such connection is closed to make room for a new one.
 pub struct ConnectionTaskSet {
     tasks: JoinSet<()>,
     max_connections: usize,
     /// Whether each connection needs a [`ClientPermit`].
     is_for_clients: bool,
-    /// Oldest first. Some of them have ended or identified themselves since.
+    /// The tasks whose peers were unidentified when last checked, oldest first. Some of them may
+    /// have ended or identified their peer since.
     unidentified_peer_tasks: VecDeque<(AbortHandle, IsPeerIdentifiedFn)>,
-    /// A task was aborted since the last [`Self::let_replaced_close`].
+    /// Whether a task was aborted since the last [`Self::let_replaced_close`].
     has_replaced_task: bool,
 }
 
@@ -32,7 +33,7 @@ pub struct ConnectionSlot {
     _permit: Option<ClientPermit>,
 }
 
-/// The limit because of which a connection is refused.
+/// The limit that caused a connection to be rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionLimit {
     /// The number of connections of the port.
@@ -74,7 +75,7 @@ impl ConnectionTaskSet {
         }
     }
 
-    /// Finds room for a new connection, if necessary by closing one of an unidentified peer.
+    /// Finds room for a new connection, if necessary by closing an unidentified peer's connection.
     ///
     /// # Errors
     ///
@@ -136,7 +137,8 @@ impl ConnectionTaskSet {
         }
     }
 
-    /// Waits until a task ends; `None` if there is none. The error is that of a panic.
+    /// Waits until a task ends. Returns `None` if there are no tasks, and an error if the task
+    /// panicked.
     pub async fn join_next(&mut self) -> Option<Result<(), JoinError>> {
         Some(match self.tasks.join_next().await? {
             Err(error) if error.is_cancelled() => Ok(()),

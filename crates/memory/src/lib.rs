@@ -2,9 +2,9 @@
 //! are not sent yet.
 //!
 //! A process has one [`MemoryBudget`] for all its ports. It is divided into [`MemoryPool`]s, so
-//! that no kind of work waits for memory that another kind holds: a response never waits for a
-//! request, and an administrator for neither. Buffers of up to [`SMALL_BYTES`] are not counted, so
-//! small messages pay nothing, and small requests are read under any pressure.
+//! that no kind of work waits for memory that another kind holds: a response never waits for
+//! requests, and an administrator waits for neither. Buffers of up to [`SMALL_BYTES`] are not
+//! counted, so small messages have no overhead, and small requests are read under any pressure.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![warn(missing_docs)]
@@ -23,38 +23,39 @@ pub use polls::{LongPollMemoryReservation, SharedLongPollReservation};
 pub use pool::{MemoryPool, MemoryReservation};
 pub use shared::SendBufferInterner;
 
-/// A connection may have one buffer of this size in each direction without asking.
+/// A connection may have one buffer of this size in each direction without a reservation.
 pub const SMALL_BYTES: usize = 16 * 1024;
-/// Reservations above this size take turns, and leave room for the smaller ones. It is upstream's
-/// limit for the messages of one pull.
+/// Reservations above this size are granted in order, and leave room for smaller ones. The value is
+/// upstream's limit for the messages of one pull.
 pub const LARGE_BYTES: usize = 256 * 1024;
 
-/// While others wait for memory, a peer that holds some must transfer [`MIN_PROGRESS_BYTES`] in
-/// this time, or lose its connection. It outlasts the pauses of a client's garbage collector.
+/// While others wait for memory, a peer that holds some must transfer [`MIN_PROGRESS_BYTES`] within
+/// this time, or it is disconnected. The timeout outlasts a client's garbage collection pauses.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// See [`STALL_TIMEOUT`]. At this rate a stock client has long given up on a large message.
+/// How much a peer must transfer per [`STALL_TIMEOUT`]. At this rate, a stock client would have
+/// timed out on a large message long ago.
 pub const MIN_PROGRESS_BYTES: usize = 256 * 1024;
 
 /// The budget is the container's limit divided by this. The rest is for the newest part of the log,
 /// tables, replication, and the page cache, which counts towards the limit too.
 const LIMIT_PER_BUDGET: u64 = 4;
-/// With less, a pool would not hold one message of upstream's largest size.
+/// The minimum budget. With less, a pool could not hold one message of upstream's maximum size.
 const MIN_BUDGET_BYTES: usize = 16 << 20;
 
 /// The pools of one process. Clones share them.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
-    /// Requests that arrive, or wait for a thread: 3/8.
+    /// Requests that are being received, or wait for a thread. Gets 3/8 of the budget.
     pub requests: MemoryPool,
-    /// Responses that their peers have not taken yet: 3/8.
+    /// Responses that their peers have not read yet. Gets 3/8 of the budget.
     pub responses: MemoryPool,
-    /// What arrives before it is admitted: requests of peers that have yet to authenticate, and the
-    /// beginning of gRPC calls that wait for `requests`: 1/8.
+    /// Data that arrives before admission: requests of peers that have yet to authenticate, and the
+    /// beginning of gRPC calls that wait for `requests`. Gets 1/8 of the budget.
     pub pre_admission_requests: MemoryPool,
-    /// Requests that wait for a thread while `requests` has no room: 1/8. Its second half is only
-    /// for administrators and other servers.
+    /// Requests that wait for a thread while `requests` has no room. Gets 1/8 of the budget, half
+    /// of which is reserved for administrators and other servers.
     pub request_overflow: MemoryPool,
-    /// The filters of polls, and what else they keep of their requests: 1/4 in addition.
+    /// The filters and other request data that long polls retain. Gets 1/4 on top of the budget.
     pub long_polls: MemoryPool,
 }
 
@@ -71,7 +72,7 @@ impl MemoryBudget {
         }
     }
 
-    /// A budget that never makes anybody wait, for connections to servers that the process chose.
+    /// A budget that never runs out, for outgoing connections to servers that the process chose.
     pub fn unlimited() -> Self {
         Self::new(usize::MAX / 2)
     }
@@ -94,9 +95,9 @@ impl MemoryBudget {
     }
 
     /// Whether a pool was more than half full since the last call, and all are nearly empty now.
-    /// That is the time for [`allocator::trim`].
+    /// This is the right moment to call [`allocator::trim`].
     pub fn has_calmed_down(&self) -> bool {
-        // Polls wait when all is calm, too.
+        // Omit `long_polls`: polls also wait while the server is idle.
         let pools = [
             &self.requests,
             &self.responses,
@@ -111,7 +112,7 @@ impl MemoryBudget {
 /// Notices a peer that holds memory and transfers too little, see [`STALL_TIMEOUT`].
 #[derive(Debug, Default)]
 pub struct SlowPeerDetector {
-    /// Since when `transferred_bytes` are counted; `None` while the peer holds nothing.
+    /// When the count of `transferred_bytes` began; `None` while the peer holds no memory.
     window_start: Option<tokio::time::Instant>,
     transferred_bytes: usize,
 }
@@ -123,14 +124,18 @@ impl SlowPeerDetector {
         self.transferred_bytes = self.transferred_bytes.wrapping_add(bytes);
     }
 
-    /// Call it regularly. `holds`: there is memory that only the peer's progress frees.
-    pub fn is_stalled(&mut self, holds: bool, now: tokio::time::Instant) -> bool {
+    /// Whether the peer has held memory for [`STALL_TIMEOUT`] without enough progress. Call this
+    /// regularly.
+    ///
+    /// `holds_memory` says whether there is memory that only the peer's progress can free.
+    pub fn is_stalled(&mut self, holds_memory: bool, now: tokio::time::Instant) -> bool {
         match self.window_start {
-            Some(since) if holds && self.transferred_bytes < MIN_PROGRESS_BYTES => {
+            Some(since) if holds_memory && self.transferred_bytes < MIN_PROGRESS_BYTES => {
                 since + STALL_TIMEOUT <= now
             }
             _ => {
-                (self.window_start, self.transferred_bytes) = (holds.then_some(now), 0);
+                self.window_start = holds_memory.then_some(now);
+                self.transferred_bytes = 0;
                 false
             }
         }

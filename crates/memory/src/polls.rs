@@ -6,22 +6,26 @@ use runtime::sync::Mutex;
 
 use crate::{MemoryBudget, MemoryReservation};
 
-/// A poll may keep this much without asking. The number of waiting polls has a limit.
+/// A poll may retain this much without a reservation. The total is bounded, because the number of
+/// waiting polls is limited.
 const SMALL_POLL_BYTES: usize = 1024;
-/// Polls that keep more get only half of the pool, and leave the rest to usual filters.
+/// Polls that retain more than this may use only half of the pool, which leaves the rest to filters
+/// of ordinary size.
 const LARGE_POLL_BYTES: usize = 64 * 1024;
 
-/// What a poll has of [`MemoryBudget::long_polls`], until this is dropped. The default is nothing.
+/// A poll's share of [`MemoryBudget::long_polls`], which is released on drop. The default is empty.
 #[derive(Debug, Default)]
 pub struct LongPollMemoryReservation(Option<Arc<MemoryReservation>>);
 
 impl MemoryBudget {
-    /// Counts the bytes that a poll keeps. Returns `None` if there is no room for them.
+    /// Reserves the bytes that a poll retains. Returns `None` if there is no room for them.
     #[inline]
     pub fn reserve_for_poll(&self, bytes: usize) -> Option<LongPollMemoryReservation> {
-        let memory = if bytes <= SMALL_POLL_BYTES {
+        if bytes <= SMALL_POLL_BYTES {
             return Some(LongPollMemoryReservation::default());
-        } else if bytes <= LARGE_POLL_BYTES {
+        }
+
+        let memory = if bytes <= LARGE_POLL_BYTES {
             self.long_polls.try_reserve(bytes)?
         } else {
             self.long_polls.try_reserve_spare(bytes)?
@@ -30,7 +34,7 @@ impl MemoryBudget {
     }
 }
 
-/// Memory that polls share. It counts once, for as long as one of them has its reservation.
+/// Memory that several polls share. It is counted once, as long as any of them holds a reservation.
 #[derive(Debug)]
 pub struct SharedLongPollReservation {
     bytes: usize,
@@ -38,16 +42,15 @@ pub struct SharedLongPollReservation {
 }
 
 impl SharedLongPollReservation {
-    /// So many bytes, which do not count yet.
+    /// Describes `bytes` of shared memory, without reserving them yet.
     pub fn new(bytes: usize) -> Self {
-        let reserved = Mutex::default();
         Self {
             bytes,
-            reservation: reserved,
+            reservation: Mutex::default(),
         }
     }
 
-    /// Its size.
+    /// The size of the shared memory.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -57,13 +60,19 @@ impl SharedLongPollReservation {
         if self.bytes <= SMALL_POLL_BYTES {
             return Some(LongPollMemoryReservation::default());
         }
-        let mut reserved = self.reservation.lock();
-        if let Some(memory) = reserved.upgrade() {
+
+        let mut shared = self.reservation.lock();
+        if let Some(memory) = shared.upgrade() {
             return Some(LongPollMemoryReservation(Some(memory)));
         }
-        let new = budget.reserve_for_poll(self.bytes)?;
-        *reserved = new.0.as_ref().map(Arc::downgrade).unwrap_or_default();
-        Some(new)
+
+        let reservation = budget.reserve_for_poll(self.bytes)?;
+        *shared = reservation
+            .0
+            .as_ref()
+            .map(Arc::downgrade)
+            .unwrap_or_default();
+        Some(reservation)
     }
 }
 

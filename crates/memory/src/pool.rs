@@ -1,11 +1,11 @@
 //! Counts bytes against a limit, and lets tasks wait for them.
 //!
-//! A semaphore would not do: output that exists already must be counted even beyond the limit, and
+//! A semaphore is not enough: output that already exists must be counted even beyond the limit, and
 //! a frame that is longer than the limit must still get its turn.
 //!
-//! Invariant: a task that waits holds only *spare* memory of the same pool, all spare memory is at
-//! most half of the pool, and any size is granted while at most half is used. So those that wait
-//! never block each other.
+//! Invariant: a waiting task holds only *spare* memory of the same pool, all spare memory is at
+//! most half of the pool, and any size is granted while at most half is used. Waiting tasks
+//! therefore never deadlock.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -16,7 +16,8 @@ use tokio::sync::{Mutex, Notify};
 
 use crate::LARGE_BYTES;
 
-/// By this much one reservation can exceed the limit: the longest frame of the protocol.
+/// The longest frame of the protocol, and so the most by which one reservation can exceed the
+/// limit.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// A part of the [`crate::MemoryBudget`]. Clones share it. All sizes are in bytes.
@@ -28,7 +29,7 @@ struct MemoryPoolState {
     limit_bytes: usize,
     used_bytes: AtomicUsize,
     waiter_count: AtomicUsize,
-    /// The queue of those that wait. Only its holder listens to `freed`.
+    /// Queues the waiting tasks. Only the task that holds this lock waits for `freed`.
     waiter_queue: Mutex<()>,
     freed: Notify,
     was_over_half_full: AtomicBool,
@@ -78,25 +79,26 @@ impl MemoryPool {
         self.0.eviction_count.fetch_add(1, Relaxed);
     }
 
-    /// Whether buffers may be kept only because that is faster.
+    /// Whether there is enough room to keep buffers merely as an optimization.
     #[inline]
     pub fn has_spare(&self) -> bool {
         self.used() <= self.limit() / 2 && self.waiting() == 0
     }
 
-    /// Whether users should take as little as they can.
+    /// Whether callers should reserve as little as they can.
     #[inline]
     pub fn is_under_pressure(&self) -> bool {
         self.used() > self.limit() / 4 * 3 || self.waiting() > 0
     }
 
-    /// Whether those that hold memory keep others from working.
+    /// Whether the pool is full or has waiters, so that the holders of its memory block other work.
     pub fn is_exhausted(&self) -> bool {
         self.used() >= self.limit() || self.waiting() > 0
     }
 
     /// Whether so much is charged beyond the limit that even work which cannot reserve its memory
-    /// must pause. Reservations and one copy of each do not get this far.
+    /// must pause. Ordinary reservations, even with one copy of each buffer, never reach this
+    /// level.
     pub fn is_overdrawn(&self) -> bool {
         self.used() / 2 > self.limit() + MAX_MESSAGE_BYTES
     }
@@ -115,7 +117,7 @@ impl MemoryPool {
         })
     }
 
-    /// Reserves memory if there is room now. A large reservation does not pass those that wait.
+    /// Reserves memory if there is room now. A large reservation does not overtake waiting tasks.
     pub fn try_reserve(&self, bytes: usize) -> Option<MemoryReservation> {
         if bytes > LARGE_BYTES && self.waiting() > 0 {
             return None;
@@ -124,20 +126,22 @@ impl MemoryPool {
     }
 
     /// Waits for memory, in the order of the calls. The future must be polled when it is woken, or
-    /// dropped: all later ones wait for it.
+    /// else dropped, because all later callers wait for it.
     pub async fn reserve(&self, bytes: usize) -> MemoryReservation {
         if let Some(reservation) = self.try_reserve(bytes) {
             return reservation;
         }
+
         self.0.wait_count.fetch_add(1, Relaxed);
         self.0.waiter_count.fetch_add(1, SeqCst);
-        let _counted = WaiterCountGuard(&self.0.waiter_count);
+        let _waiter_guard = WaiterCountGuard(&self.0.waiter_count);
         let _turn = self.0.waiter_queue.lock().await;
+
         loop {
             if let Some(reservation) = self.take(bytes, |used| self.fits(used, bytes)) {
                 return reservation;
             }
-            // A release since the attempt has left a permit.
+            // No wakeup is lost: a release since the failed attempt has stored a permit.
             self.0.freed.notified().await;
         }
     }
@@ -188,35 +192,38 @@ pub struct MemoryReservation {
 }
 
 impl MemoryReservation {
-    /// Its size.
+    /// The size of the reservation.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The pool from which it is.
+    /// The pool to which the reservation belongs.
     #[inline]
     pub fn pool(&self) -> &MemoryPool {
         &self.pool
     }
 
-    /// Changes its size, even beyond the pool's limit.
+    /// Changes the size of the reservation, even beyond the pool's limit.
     pub fn resize(&mut self, bytes: usize) {
         let state = &self.pool.0;
-        let before = std::mem::replace(&mut self.bytes, bytes);
-        if bytes > before {
-            let more = bytes - before;
-            self.pool
-                .note_use(state.used_bytes.fetch_add(more, SeqCst) + more);
-        } else if bytes < before {
-            state.used_bytes.fetch_sub(before - bytes, SeqCst);
+        let old_bytes = self.bytes;
+        self.bytes = bytes;
+
+        if bytes > old_bytes {
+            let growth = bytes - old_bytes;
+            let used = state.used_bytes.fetch_add(growth, SeqCst) + growth;
+            self.pool.note_use(used);
+        } else if bytes < old_bytes {
+            state.used_bytes.fetch_sub(old_bytes - bytes, SeqCst);
             if state.waiter_count.load(SeqCst) > 0 {
                 state.freed.notify_one();
             }
         }
     }
 
-    /// Grows to at least `bytes` if the pool has room now. Returns whether it has this size.
+    /// Grows the reservation to at least `bytes` if the pool has room now. Returns whether it is
+    /// now that large.
     #[must_use]
     pub fn try_grow_to(&mut self, bytes: usize) -> bool {
         if bytes > self.bytes {
@@ -228,7 +235,8 @@ impl MemoryReservation {
         true
     }
 
-    /// Ties the reservation to a buffer: it ends with the last reference to these bytes.
+    /// Ties the reservation to a buffer. It is released when the last reference to the returned
+    /// bytes is dropped.
     pub fn attach(self, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
         Bytes::from_owner(BufferWithMemoryReservation {
             buffer,

@@ -7,10 +7,10 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use runtime::sync::Mutex;
 
-/// The buffers that are being sent. It keeps none of them alive.
+/// An index of the buffers that are being sent. It holds only weak references to them.
 ///
-/// The key is only a hint: contents are compared, so a key that has come to mean other bytes does
-/// no harm.
+/// The key is only a hint. Contents are compared, so a stale key that now stands for other bytes
+/// does no harm.
 #[derive(Debug, Default)]
 pub struct SendBufferInterner<K>(Mutex<HashMap<K, Weak<Bytes>>>);
 
@@ -25,18 +25,18 @@ impl AsRef<[u8]> for InternedSendBuffer {
 impl<K: Eq + Hash> SendBufferInterner<K> {
     /// The buffer under this key, if it is still in use and has this content.
     pub fn find(&self, key: &K, content: &[u8]) -> Option<Bytes> {
-        let known = self.0.lock().get(key)?.upgrade()?;
-        (**known == *content).then(|| Bytes::from_owner(InternedSendBuffer(known)))
+        let buffer = self.0.lock().get(key)?.upgrade()?;
+        (**buffer == *content).then(|| Bytes::from_owner(InternedSendBuffer(buffer)))
     }
 
-    /// Offers a buffer to others for as long as the result or one of theirs lives.
+    /// Makes a buffer available to [`Self::find`] for as long as any reference to it is alive.
     pub fn insert(&self, key: K, buffer: Bytes) -> Bytes {
         let buffer = Arc::new(buffer);
-        let mut known = self.0.lock();
-        if known.len() == known.capacity() {
-            known.retain(|_, buffer| buffer.strong_count() > 0);
+        let mut buffers = self.0.lock();
+        if buffers.len() == buffers.capacity() {
+            buffers.retain(|_, buffer| buffer.strong_count() > 0);
         }
-        known.insert(key, Arc::downgrade(&buffer));
+        buffers.insert(key, Arc::downgrade(&buffer));
         Bytes::from_owner(InternedSendBuffer(buffer))
     }
 }

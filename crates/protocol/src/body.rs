@@ -67,10 +67,10 @@ macro_rules! names {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UserInfo {
-    /// Also the key of the signatures, so it is in clear text.
+    /// The password in clear text, because it is also the key of request signatures.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
-    /// Our own field. In an update it replaces all limits, so an empty one removes them.
+    /// Our own extension. An update replaces all limits, so an empty quota removes them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota: Option<crate::quota::Quota>,
     /// `enable` or `disable`.
@@ -92,7 +92,7 @@ impl fmt::Debug for UserInfo {
 bodies! {
     /// The permissions of a user of 5.3 (requests 3006 to 3010).
     AclInfo {
-        /// One for each policy type.
+        /// One policy for each policy type.
         policies: Vec<PolicyInfo>,
         /// `User:` and a user's name.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -103,7 +103,7 @@ bodies! {
     PolicyInfo {
         /// One rule for each resource.
         entries: Vec<PolicyEntryInfo>,
-        /// `Custom`, or `Default` for entries that count only if no custom one matches.
+        /// `Custom`, or `Default` for entries that apply only if no custom entry matches.
         #[serde(skip_serializing_if = "Option::is_none")]
         policy_type: Option<String>,
     }
@@ -116,7 +116,7 @@ bodies! {
         decision: String,
         /// For example `Topic:orders`, `Group:team-*` or `*`.
         resource: String,
-        /// Addresses and networks from which the entry counts; empty: all.
+        /// The source addresses and networks to which the entry applies; empty means all.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         source_ips: Vec<String>,
     }
@@ -301,7 +301,7 @@ impl DataVersion {
     }
 }
 
-/// Permission bits of a topic or a broker.
+/// Permission bit of a topic: topics that are created from it automatically inherit its settings.
 pub const PERM_INHERIT: i32 = 1;
 /// Producers may send.
 pub const PERM_WRITE: i32 = 2;
@@ -451,7 +451,7 @@ impl SubscriptionGroupConfig {
 }
 
 bodies! {
-    /// Answer to GET_ALL_TOPIC_CONFIG (21), content of `topics.json`, and a part of every
+    /// Response to GET_ALL_TOPIC_CONFIG (21), content of `topics.json`, and a part of every
     /// registration.
     TopicConfigSerializeWrapper {
         /// Version of the table, by which a reader detects changes.
@@ -461,7 +461,8 @@ bodies! {
         mapping_data_version: Option<DataVersion>,
         /// Keyed by topic name.
         topic_config_table: BTreeMap<String, TopicConfig>,
-        /// By static topic. Our brokers have the mapping in the topic's settings instead.
+        /// The mappings, keyed by static topic. Our brokers keep them in the topic's settings
+        /// instead.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_detail_map: Option<BTreeMap<String, TopicQueueMappingDetail>>,
         /// Keyed by the name of the static topic.
@@ -489,7 +490,7 @@ bodies! {
         group_name_list: Vec<String>,
     }
 
-    /// Answer to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201), and content of `subscriptionGroup.json`.
+    /// Response to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201), and content of `subscriptionGroup.json`.
     SubscriptionGroupWrapper {
         /// Version of the table, by which a reader detects changes.
         data_version: DataVersion,
@@ -505,8 +506,8 @@ bodies! {
         group_config_list: Vec<SubscriptionGroupConfig>,
     }
 
-    /// Answer to GET_ALL_CONSUMER_OFFSET (43), and content of `consumerOffset.json`. The keys have
-    /// the form `topic@group`.
+    /// Response to GET_ALL_CONSUMER_OFFSET (43), and content of `consumerOffset.json`. The keys
+    /// have the form `topic@group`.
     ConsumerOffsetSerializeWrapper {
         /// Version of the table, by which a reader detects changes.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -521,19 +522,20 @@ bodies! {
         /// Committed offsets by `topic@group` and then queue id.
         offset_table: BTreeMap<String, BTreeMap<i32, i64>>,
         /// Only in responses of our own slaves: the offsets that consumers committed to the slave,
-        /// and what the master had before.
+        /// mapped to what the master had before.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
-        /// Only in their files: the queue offset of the first state record that may end these.
+        /// Only in the files of our own slaves: the queue offset of the first state record that may
+        /// supersede entries of `slave_commit_table`.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commits_checked: Option<i64>,
-        /// Only in files of our own brokers: snapshots of the state log from this queue offset on
-        /// replace the file.
+        /// Only in the files of our own brokers: a queue offset in the state log. Snapshots at or
+        /// after this offset supersede the file.
         #[serde(skip_serializing_if = "Option::is_none")]
         state_log: Option<i64>,
     }
 
-    /// Answer to GET_ALL_DELAY_OFFSET (45), and content of `delayOffset.json`. The keys are delay
+    /// Response to GET_ALL_DELAY_OFFSET (45), and content of `delayOffset.json`. The keys are delay
     /// levels.
     DelayOffsetSerializeWrapper {
         /// Version of the table, by which a reader detects changes.
@@ -543,7 +545,7 @@ bodies! {
         offset_table: BTreeMap<i32, i64>,
     }
 
-    /// Answer to GET_ALL_MESSAGE_REQUEST_MODE (402).
+    /// Response to GET_ALL_MESSAGE_REQUEST_MODE (402).
     MessageRequestModeSerializeWrapper {
         /// Keyed by topic and then consumer group.
         message_request_mode_map: BTreeMap<String, BTreeMap<String, SetMessageRequestModeRequestBody>>,
@@ -573,7 +575,8 @@ const VERSION_REGISTER_BODY: i32 = 37;
 const VERSION_STATIC_MAPPINGS: i32 = 413;
 
 impl RegisterBrokerBody {
-    /// Reads a registration body in any of its forms. `version` is that of the request.
+    /// Reads a registration body in any of its forms. `version` is the sender's version from the
+    /// request header.
     ///
     /// # Errors
     ///
@@ -588,6 +591,7 @@ impl RegisterBrokerBody {
         if !compressed {
             return json::from_slice(body);
         }
+
         let mut inflated = Vec::new();
         flate2::read::ZlibDecoder::new(body)
             .take(MAX_INFLATED_REGISTRATION as u64 + 1)
@@ -603,49 +607,61 @@ impl RegisterBrokerBody {
         Self::decode_binary(&inflated, version)
     }
 
+    /// Reads the inflated form of a compressed registration: the data version, the topics, the
+    /// filter servers and, in newer versions, the mappings of static topics. Each part has a length
+    /// prefix.
     fn decode_binary(mut bytes: &[u8], version: i32) -> Result<Self, json::JsonError> {
-        fn int(bytes: &mut &[u8]) -> Option<usize> {
+        fn read_int(bytes: &mut &[u8]) -> Option<usize> {
             let (value, rest) = bytes.split_first_chunk()?;
             *bytes = rest;
             usize::try_from(i32::from_be_bytes(*value)).ok()
         }
-        fn part<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-            let length = int(bytes)?;
+
+        fn read_part<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+            let length = read_int(bytes)?;
             let (part, rest) = bytes.split_at_checked(length)?;
             *bytes = rest;
             Some(part)
         }
-        fn parsed<T: DeserializeOwned + Default>(bytes: &mut &[u8]) -> Result<T, json::JsonError> {
-            match part(bytes).ok_or_else(truncated_error)? {
+
+        fn read_json<T: DeserializeOwned + Default>(
+            bytes: &mut &[u8],
+        ) -> Result<T, json::JsonError> {
+            match read_part(bytes).ok_or_else(truncated_error)? {
                 b"" => Ok(T::default()),
                 text => json::from_slice(text),
             }
         }
+
         fn truncated_error() -> json::JsonError {
             json::JsonError::Body("registration is cut short".to_owned())
         }
+
         let mut wrapper = TopicConfigSerializeWrapper {
-            data_version: parsed(&mut bytes)?,
+            data_version: read_json(&mut bytes)?,
             ..Default::default()
         };
-        for _ in 0..int(&mut bytes).ok_or_else(truncated_error)? {
-            let text =
-                String::from_utf8_lossy(part(&mut bytes).ok_or_else(truncated_error)?).into_owned();
+
+        for _ in 0..read_int(&mut bytes).ok_or_else(truncated_error)? {
+            let text = String::from_utf8_lossy(read_part(&mut bytes).ok_or_else(truncated_error)?)
+                .into_owned();
             let topic = TopicConfig::from_registration(&text)
                 .ok_or_else(|| json::JsonError::Body(format!("unusable topic entry {text:?}")))?;
             wrapper
                 .topic_config_table
                 .insert(topic.topic_name.clone(), topic);
         }
-        let filter_server_list = parsed(&mut bytes)?;
+
+        let filter_server_list = read_json(&mut bytes)?;
         if version >= VERSION_STATIC_MAPPINGS && !bytes.is_empty() {
             let mut mappings = BTreeMap::new();
-            for _ in 0..int(&mut bytes).ok_or_else(truncated_error)? {
-                let mapping: TopicQueueMappingInfo = parsed(&mut bytes)?;
+            for _ in 0..read_int(&mut bytes).ok_or_else(truncated_error)? {
+                let mapping: TopicQueueMappingInfo = read_json(&mut bytes)?;
                 mappings.insert(mapping.topic.clone(), mapping);
             }
             wrapper.topic_queue_mapping_info_map = Some(mappings);
         }
+
         Ok(Self {
             filter_server_list,
             topic_config_serialize_wrapper: wrapper,
@@ -704,7 +720,7 @@ bodies! {
         zone_name: Option<String>,
     }
 
-    /// Answer to GET_ROUTEINFO_BY_TOPIC (105), body of REGISTER_TOPIC_IN_NAMESRV (217).
+    /// Response to GET_ROUTEINFO_BY_TOPIC (105), body of REGISTER_TOPIC_IN_NAMESRV (217).
     TopicRouteData {
         /// One entry for each broker name that has the topic.
         broker_datas: Vec<BrokerData>,
@@ -720,7 +736,7 @@ bodies! {
         topic_queue_mapping_by_broker: Option<BTreeMap<String, TopicQueueMappingInfo>>,
     }
 
-    /// Answer to GET_BROKER_CLUSTER_INFO (106).
+    /// Response to GET_BROKER_CLUSTER_INFO (106).
     ClusterInfo {
         /// Keyed by broker name.
         broker_addr_table: BTreeMap<String, BrokerData>,
@@ -738,7 +754,7 @@ bodies! {
         cluster: String,
     }
 
-    /// Answer to GET_BROKER_MEMBER_GROUP (901).
+    /// Response to GET_BROKER_MEMBER_GROUP (901).
     GetBrokerMemberGroupResponseBody {
         /// The members under the requested broker name.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -760,7 +776,7 @@ bodies! {
         group_list: BTreeSet<String>,
     }
 
-    /// Answer to GET_BROKER_RUNTIME_INFO (28) and GET_KVLIST_BY_NAMESPACE (219).
+    /// Response to GET_BROKER_RUNTIME_INFO (28) and GET_KVLIST_BY_NAMESPACE (219).
     KVTable {
         /// The pairs; numbers are sent as strings too.
         table: BTreeMap<String, String>,
@@ -827,9 +843,9 @@ bodies! {
         unit_mode: bool,
     }
 
-    /// Answer to GET_TIMER_METRICS (61).
+    /// Response to GET_TIMER_METRICS (61).
     TimerMetrics {
-        /// By topic.
+        /// The pending timer messages, keyed by topic.
         timing_count: BTreeMap<String, TimerMetric>,
     }
 
@@ -846,11 +862,11 @@ bodies! {
         /// Id of the client instance, usually `ip@instanceName`.
         #[serde(rename = "clientID")]
         client_id: String,
-        /// One for each such group in the client.
+        /// One entry for each consumer group in the client.
         consumer_data_set: Vec<ConsumerData>,
         /// Hash by which 5.x detects unchanged heartbeats; 0 if unused.
         heartbeat_fingerprint: i32,
-        /// One for each such group in the client.
+        /// One entry for each producer group in the client.
         producer_data_set: Vec<ProducerData>,
         /// Whether subscriptions are omitted because they have not changed.
         without_sub: bool,
@@ -870,7 +886,7 @@ bodies! {
         subscription_data: Option<SubscriptionData>,
     }
 
-    /// Answer to GET_CONSUMER_LIST_BY_GROUP (38).
+    /// Response to GET_CONSUMER_LIST_BY_GROUP (38).
     GetConsumerListByGroupResponseBody {
         /// Client ids of the connected members.
         consumer_id_list: Vec<String>,
@@ -888,7 +904,7 @@ bodies! {
         only_this_broker: bool,
     }
 
-    /// Answer to LOCK_BATCH_MQ (41).
+    /// Response to LOCK_BATCH_MQ (41).
     LockBatchResponseBody {
         /// The requested queues that the client now holds.
         #[serde(rename = "lockOKMQSet")]
@@ -907,7 +923,7 @@ bodies! {
         version: i32,
     }
 
-    /// Answer to GET_CONSUMER_CONNECTION_LIST (203).
+    /// Response to GET_CONSUMER_CONNECTION_LIST (203).
     ConsumerConnection {
         /// One for each connected member of the group.
         connection_set: Vec<Connection>,
@@ -921,7 +937,7 @@ bodies! {
         subscription_table: BTreeMap<String, SubscriptionData>,
     }
 
-    /// Answer to GET_PRODUCER_CONNECTION_LIST (204).
+    /// Response to GET_PRODUCER_CONNECTION_LIST (204).
     ProducerConnection {
         /// One for each connected member of the group.
         connection_set: Vec<Connection>,
@@ -942,7 +958,7 @@ bodies! {
         version: i32,
     }
 
-    /// Answer to GET_ALL_PRODUCER_INFO (328).
+    /// Response to GET_ALL_PRODUCER_INFO (328).
     ProducerTableInfo {
         /// Keyed by group name.
         data: BTreeMap<String, Vec<ProducerInfo>>,
@@ -963,11 +979,11 @@ bodies! {
         commit_offset: i64,
         /// Whether rebalancing took the queue away (upstream's spelling).
         droped: bool,
-        /// By the client's clock, in milliseconds since the epoch.
+        /// Time of the last consumption by the client's clock, in milliseconds since the epoch.
         last_consume_timestamp: i64,
-        /// By the client's clock, in milliseconds since the epoch.
+        /// When the queue was last locked by the client's clock, in milliseconds since the epoch.
         last_lock_timestamp: i64,
-        /// By the client's clock, in milliseconds since the epoch.
+        /// Time of the last pull by the client's clock, in milliseconds since the epoch.
         last_pull_timestamp: i64,
         /// Whether the client holds the queue's lock for ordered consumption.
         locked: bool,
@@ -985,7 +1001,7 @@ bodies! {
     PopProcessQueueInfo {
         /// Whether rebalancing took the queue away (upstream's spelling).
         droped: bool,
-        /// By the client's clock, in milliseconds since the epoch.
+        /// Time of the last pop by the client's clock, in milliseconds since the epoch.
         last_pop_timestamp: i64,
         /// Popped messages that are not yet acknowledged.
         wait_ack_count: i64,
@@ -995,19 +1011,19 @@ bodies! {
     ConsumeStatus {
         /// Failures in the last hour.
         consume_failed_msgs: i64,
-        /// In messages per second.
+        /// Failed consumptions, in messages per second.
         #[serde(rename = "consumeFailedTPS")]
         consume_failed_tps: f64,
-        /// In messages per second.
+        /// Successful consumptions, in messages per second.
         #[serde(rename = "consumeOKTPS")]
         consume_ok_tps: f64,
-        /// Average duration in milliseconds.
+        /// Average duration of a consumption, in milliseconds.
         #[serde(rename = "consumeRT")]
         consume_rt: f64,
-        /// Average duration in milliseconds.
+        /// Average duration of a pull, in milliseconds.
         #[serde(rename = "pullRT")]
         pull_rt: f64,
-        /// In messages per second.
+        /// Pulled messages per second.
         #[serde(rename = "pullTPS")]
         pull_tps: f64,
     }
@@ -1074,7 +1090,7 @@ bodies! {
         offset_table: Vec<MessageQueueForC>,
     }
 
-    /// Answer to GET_CONSUMER_STATUS_FROM_CLIENT (221) (`message_queue_table`) and to
+    /// Response to GET_CONSUMER_STATUS_FROM_CLIENT (221) (`message_queue_table`) and to
     /// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) (`consumer_table`).
     GetConsumerStatusBody {
         /// Consumer offsets by client id.
@@ -1171,9 +1187,9 @@ bodies! {
 bodies! {
     /// Response to GET_BROKER_LITE_INFO (200074).
     GetBrokerLiteInfoResponseBody {
-        /// The key `storeType`.
+        /// The value of the config key `storeType`.
         store_type: String,
-        /// The key `maxLmqConsumeQueueNum`.
+        /// The value of the config key `maxLmqConsumeQueueNum`.
         max_lmq_num: i32,
         /// Number of light queues, those of lite topics included.
         current_lmq_num: i32,
@@ -1199,7 +1215,7 @@ bodies! {
         topic: String,
         /// Expiration of its lite topics in minutes; -1 for none.
         ttl: i32,
-        /// The groups that are bound to it.
+        /// The consumer groups that are bound to the parent topic.
         groups: BTreeSet<String>,
         /// Number of all light queues of the broker.
         lmq_num: i32,
@@ -1209,7 +1225,7 @@ bodies! {
 
     /// A subscriber of a lite topic.
     ClientGroup {
-        /// The client. Upstream has `*` for all clients of a wildcard group.
+        /// The client's id. Upstream has `*` for all clients of a wildcard group.
         client_id: String,
         /// Name of the consumer group.
         group: String,
@@ -1219,11 +1235,11 @@ bodies! {
     GetLiteTopicInfoResponseBody {
         /// Name of the parent topic.
         parent_topic: String,
-        /// The name below the parent.
+        /// Name of the lite topic within its parent.
         lite_topic: String,
-        /// Who gets its messages.
+        /// The clients that subscribe to the lite topic.
         subscriber: Vec<ClientGroup>,
-        /// Its queue on this broker; all zero if there is none.
+        /// The offsets of the lite topic's queue on this broker; all zero if it has none.
         topic_offset: TopicOffset,
         /// Whether new messages of the lite topic go to this broker.
         sharding_to_broker: bool,
@@ -1235,25 +1251,28 @@ bodies! {
         parent_topic: String,
         /// Name of the consumer group.
         group: String,
-        /// The client.
+        /// Id of the client.
         client_id: String,
-        /// Its last request, in milliseconds since the epoch; not positive if unknown.
+        /// Time of the client's last request, in milliseconds since the epoch; not positive if
+        /// unknown.
         last_access_time: i64,
-        /// When it last got messages, in milliseconds since the epoch; not positive if unknown.
+        /// When the client last got messages, in milliseconds since the epoch; not positive if
+        /// unknown.
         last_consume_time: i64,
-        /// Number of its subscriptions; -1 if the broker does not know the client.
+        /// Number of the client's subscriptions; -1 if the broker does not know the client.
         lite_topic_count: i32,
-        /// The first of them, as names of light queues.
+        /// The client's first subscriptions, as names of light queues.
         lite_topic_set: BTreeSet<String>,
     }
 
     /// The lag of a group in one lite topic.
     LiteLagInfo {
-        /// The name below the parent.
+        /// Name of the lite topic within its parent.
         lite_topic: String,
         /// Number of messages that are not acknowledged.
         lag_count: i64,
-        /// Store time of the first of them, in milliseconds since the epoch; -1 if unknown.
+        /// Store time of the first unacknowledged message, in milliseconds since the epoch; -1 if
+        /// unknown.
         earliest_unconsumed_timestamp: i64,
     }
 
@@ -1261,7 +1280,7 @@ bodies! {
     GetLiteGroupInfoResponseBody {
         /// Name of the consumer group.
         group: String,
-        /// The topic to which it is bound.
+        /// The topic to which the group is bound.
         parent_topic: String,
         /// The lite topic of the request.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -1293,11 +1312,11 @@ bodies! {
         min_offset: i64,
     }
 
-    /// Answer to GET_TOPIC_STATS_INFO (202).
+    /// Response to GET_TOPIC_STATS_INFO (202).
     TopicStatsTable {
         /// One entry for each queue.
         offset_table: MessageQueueMap<TopicOffset>,
-        /// In messages per second.
+        /// The rate at which the topic receives messages, per second.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_put_tps: Option<f64>,
     }
@@ -1313,15 +1332,15 @@ bodies! {
         /// How far the group has pulled, committed or not.
         #[serde(skip_serializing_if = "Option::is_none")]
         pull_offset: Option<i64>,
-        /// Messages between the two offsets that the group's tag filter excludes. Upstream does not
-        /// have this field.
+        /// Messages between `consumer_offset` and `broker_offset` that the group's tag filter
+        /// excludes. Upstream does not have this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         filtered_count: Option<i64>,
     }
 
-    /// Answer to GET_CONSUME_STATS (208).
+    /// Response to GET_CONSUME_STATS (208).
     ConsumeStats {
-        /// In messages per second.
+        /// Consumed messages per second.
         consume_tps: f64,
         /// One entry for each queue.
         offset_table: MessageQueueMap<OffsetWrapper>,
@@ -1329,16 +1348,17 @@ bodies! {
         /// acknowledged. Upstream does not have this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         lite_lag: Option<i64>,
-        /// The age of the oldest of them, in milliseconds. Upstream does not have this field.
+        /// The age of the oldest unacknowledged message in the group's lite topics, in
+        /// milliseconds. Upstream does not have this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         lite_lag_ms: Option<i64>,
-        /// The few lite topics with the most of them, in descending order. Upstream does not have
-        /// this field.
+        /// The few lite topics with the most unacknowledged messages, in descending order. Upstream
+        /// does not have this field.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         lite_lag_top_k: Vec<LiteLagInfo>,
     }
 
-    /// Answer to GET_BROKER_CONSUME_STATS (317).
+    /// Response to GET_BROKER_CONSUME_STATS (317).
     ConsumeStatsList {
         /// The broker's `host:port` for clients.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -1355,26 +1375,26 @@ bodies! {
     QueueTimeSpan {
         /// Store time of the last consumed message, in milliseconds since the epoch.
         consume_time_stamp: i64,
-        /// The same time, formatted for display.
+        /// `consume_time_stamp`, formatted for display.
         #[serde(skip_serializing_if = "Option::is_none")]
         consume_time_stamp_str: Option<String>,
         /// Age of the oldest unconsumed message, in milliseconds.
         delay_time: i64,
         /// Store time of the newest message, in milliseconds since the epoch.
         max_time_stamp: i64,
-        /// The same time, formatted for display.
+        /// `max_time_stamp`, formatted for display.
         #[serde(skip_serializing_if = "Option::is_none")]
         max_time_stamp_str: Option<String>,
         /// The queue that this entry describes.
         message_queue: MessageQueue,
         /// Store time of the oldest message, in milliseconds since the epoch.
         min_time_stamp: i64,
-        /// The same time, formatted for display.
+        /// `min_time_stamp`, formatted for display.
         #[serde(skip_serializing_if = "Option::is_none")]
         min_time_stamp_str: Option<String>,
     }
 
-    /// Answer to QUERY_CONSUME_TIME_SPAN (303).
+    /// Response to QUERY_CONSUME_TIME_SPAN (303).
     QueryConsumeTimeSpanBody {
         /// One for each queue of the topic.
         consume_time_span_set: Vec<QueueTimeSpan>,
@@ -1401,7 +1421,7 @@ bodies! {
         extend_data_json: Option<String>,
     }
 
-    /// Answer to QUERY_CONSUME_QUEUE (321).
+    /// Response to QUERY_CONSUME_QUEUE (321).
     QueryConsumeQueueResponseBody {
         /// Description of the group's filter, or why there is none.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -1428,7 +1448,7 @@ bodies! {
         tps: f64,
     }
 
-    /// Answer to VIEW_BROKER_STATS_DATA (315).
+    /// Response to VIEW_BROKER_STATS_DATA (315).
     BrokerStatsData {
         /// Over the last 24 hours.
         stats_day: BrokerStatsItem,
@@ -1438,13 +1458,13 @@ bodies! {
         stats_minute: BrokerStatsItem,
     }
 
-    /// Answer to QUERY_CORRECTION_OFFSET (308).
+    /// Response to QUERY_CORRECTION_OFFSET (308).
     QueryCorrectionOffsetBody {
         /// Keyed by queue id.
         correction_offsets: BTreeMap<i32, i64>,
     }
 
-    /// Answer to QUERY_SUBSCRIPTION_BY_CONSUMER (345).
+    /// Response to QUERY_SUBSCRIPTION_BY_CONSUMER (345).
     QuerySubscriptionResponseBody {
         /// Name of the consumer group, including any namespace.
         group: String,
@@ -1455,7 +1475,7 @@ bodies! {
         topic: String,
     }
 
-    /// Answer to UPDATE_AND_GET_GROUP_FORBIDDEN (353).
+    /// Response to UPDATE_AND_GET_GROUP_FORBIDDEN (353).
     GroupForbidden {
         /// Name of the consumer group, including any namespace.
         group: String,
@@ -1467,9 +1487,9 @@ bodies! {
 
     /// A slave's view of its replication connection.
     HAClientRuntimeInfo {
-        /// By the slave's clock, in milliseconds since the epoch.
+        /// Time of the last read by the slave's clock, in milliseconds since the epoch.
         last_read_timestamp: i64,
-        /// By the slave's clock, in milliseconds since the epoch.
+        /// Time of the last write by the slave's clock, in milliseconds since the epoch.
         last_write_timestamp: i64,
         /// The address that the slave replicates from.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -1498,7 +1518,7 @@ bodies! {
         transferred_byte_in_second: i64,
     }
 
-    /// Answer to GET_BROKER_HA_STATUS (907).
+    /// Response to GET_BROKER_HA_STATUS (907).
     HARuntimeInfo {
         /// A slave's view of its replication connection.
         ha_client_runtime_info: HAClientRuntimeInfo,
@@ -1522,7 +1542,7 @@ bodies! {
         online: bool,
     }
 
-    /// Answer to GET_UNREAD_MESSAGES (20201): what would be missing if the broker were removed.
+    /// Response to GET_UNREAD_MESSAGES (20201): what would be missing if the broker were removed.
     UnreadMessages {
         /// Messages that are not due yet.
         delayed: i64,
@@ -1530,8 +1550,8 @@ bodies! {
         half: i64,
         /// The backlog by consumer group.
         groups: Vec<UnreadByGroup>,
-        /// For how long no message has arrived, since the broker stopped to take new ones; ten
-        /// minutes at most.
+        /// For how many milliseconds no message has arrived since the broker stopped accepting new
+        /// ones; ten minutes at most.
         quiet_ms: i64,
         /// Messages of topics that no consumer group reads, such as dead letters, by topic.
         topics: BTreeMap<String, i64>,
@@ -1550,20 +1570,20 @@ bodies! {
         lag_bytes: i64,
         /// Last entry that the member is known to have.
         match_index: i64,
-        /// Whether the leadership may be transferred to the member. It may not while the disk
-        /// accepts nothing, or when the member is about to stop.
+        /// Whether the leadership may be transferred to the member. False while its disk accepts no
+        /// writes, or when it is about to stop.
         may_lead: bool,
-        /// Whether the leader got a message of the member within an election timeout; true for the
+        /// Whether the leader has heard from the member within an election timeout; true for the
         /// leader itself.
         recently_active: bool,
-        /// Whether the member may vote and acknowledge. It may not while it may lack entries that
-        /// it acknowledged before.
+        /// Whether the member may vote and acknowledge entries. False while it might lack entries
+        /// that it acknowledged earlier.
         sure: bool,
         /// Whether the member is a voter; false for a learner, which only copies the log.
         voter: bool,
     }
 
-    /// Answer to DLEDGER_STATUS (20101), from any member, with or without a leader.
+    /// Response to DLEDGER_STATUS (20101), from any member, with or without a leader.
     DLedgerStatus {
         /// Last entry that has taken effect on this member.
         applied_index: i64,

@@ -37,7 +37,7 @@ impl RequestCorrelationFields for RemotingCommand {
     }
 }
 
-/// These parts alone, for responses that are sent later.
+/// An owned copy of a request's [`RequestCorrelationFields`], for responses that are sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnedRequestCorrelationFields {
     /// Request id within a connection, which the response repeats.
@@ -129,8 +129,8 @@ impl RemotingCommand {
         }
     }
 
-    /// Upstream's response to an unknown request code. The space at the beginning is upstream's,
-    /// too.
+    /// Upstream's response to an unknown request code. The leading space in the remark is also
+    /// upstream's.
     pub fn not_supported(code: i32) -> Self {
         Self::error(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
@@ -152,7 +152,7 @@ impl RemotingCommand {
         self
     }
 
-    /// Says that the request names a physical queue, even if its topic is static.
+    /// Marks the request as addressing a physical queue, even if its topic is static.
     #[must_use]
     pub fn for_physical_queue(self) -> Self {
         self.with_ext(crate::static_topic::LOGICAL_FIELD, "false")
@@ -213,7 +213,7 @@ impl RemotingCommand {
         self.code == response_code::SUCCESS
     }
 
-    /// Whether this responses a oneway request and must not be sent.
+    /// Whether this is the response to a oneway request, and so must not be sent.
     pub fn is_oneway_response(&self) -> bool {
         self.flag & (FLAG_RESPONSE | FLAG_ONEWAY) == FLAG_RESPONSE | FLAG_ONEWAY
     }
@@ -258,8 +258,8 @@ impl RemotingCommand {
     /// If the frame is truncated, or its header is malformed or in an unknown format.
     pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
         let (serialize_type, header, body) = split_frame(frame)?;
-        let mut strict = Vec::new();
-        let view = RemotingHeaderView::parse_dialect(serialize_type, header, &mut strict)?;
+        let mut strict_json = Vec::new();
+        let view = RemotingHeaderView::parse_dialect(serialize_type, header, &mut strict_json)?;
         Ok(Self::from_view(
             &view,
             serialize_type,
@@ -293,12 +293,12 @@ impl RemotingCommand {
     /// and for lengths of keys. If the values do not fit, JSON is used, which every receiver
     /// understands.
     fn effective_serialize_type(&self) -> SerializeType {
-        let fits = i16::try_from(self.code).is_ok()
+        let fits_binary_header = i16::try_from(self.code).is_ok()
             && self
                 .ext_fields
                 .keys()
                 .all(|key| i16::try_from(key.len()).is_ok());
-        if fits {
+        if fits_binary_header {
             self.serialize_type
         } else {
             SerializeType::Json
@@ -326,7 +326,7 @@ impl RemotingCommand {
         out.put_slice(&self.body);
     }
 
-    /// Appends the frame without its body, but with the length fields of the whole.
+    /// Appends the frame without its body. The length fields still include the body.
     pub fn encode_head(&self, out: &mut BytesMut) {
         let mut frame = RemotingFrameHeaderWriter::begin(
             out,

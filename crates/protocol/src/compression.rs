@@ -6,7 +6,7 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use super::message::sys_flag::COMPRESSION_MASK;
 
-/// The content gets this much room at first, and twice as much whenever it is full.
+/// The initial capacity for decompressed content, which doubles whenever it is full.
 const FIRST_CAPACITY: usize = 4 * 1024;
 /// Ends a ZSTD frame: the header of an empty last block, and room for a checksum.
 const ZSTD_END: [u8; 7] = [1, 0, 0, 0, 0, 0, 0];
@@ -22,16 +22,19 @@ pub enum DecompressError {
     UnknownType,
 }
 
-/// The first `limit` bytes of the content of a compressed body. `sys_flag` names the format: zlib
-/// (RFC 1950), an LZ4 frame, or a ZSTD frame (RFC 8878).
+/// Decompresses a body, and returns at most the first `limit` bytes. `sys_flag` names the format:
+/// zlib (RFC 1950), an LZ4 frame, or a ZSTD frame (RFC 8878).
 ///
-/// Whatever window the body declares, decoding ends with the block that reaches `limit`. So besides
-/// the result, the decoder holds 32 KiB for zlib, three blocks of 4 MiB at most for LZ4 (two of 8 MiB
-/// in its legacy format), and `limit` and one block for ZSTD.
+/// Decoding stops with the block that reaches `limit`, whatever window size the body declares.
+/// Besides the result, the decoder therefore holds at most:
+///
+/// - zlib: 32 KiB.
+/// - LZ4: three blocks of 4 MiB (two of 8 MiB in the legacy format).
+/// - ZSTD: `limit` bytes and one block.
 ///
 /// # Errors
 ///
-/// The format is another one, or the body does not have it.
+/// If `sys_flag` names an unknown format, or the body is not valid in its format.
 pub fn decompress(sys_flag: i32, body: &[u8], limit: u64) -> Result<Vec<u8>, DecompressError> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let content = match sys_flag & COMPRESSION_MASK {
@@ -44,13 +47,15 @@ pub fn decompress(sys_flag: i32, body: &[u8], limit: u64) -> Result<Vec<u8>, Dec
     content.ok_or(DecompressError::Damaged)
 }
 
-/// Decodes the blocks with the first `limit` bytes. The decoder gives out nothing of its window
-/// before the end of the frame, so a longer frame is ended there.
+/// Decodes the blocks that contain the first `limit` bytes. The decoder withholds its window until
+/// the frame ends, so a longer frame is terminated early with [`ZSTD_END`].
 fn decode_zstd(mut body: &[u8], limit: usize) -> Option<FrameDecoder> {
     let mut decoder = FrameDecoder::new();
     decoder.init(&mut body).ok()?;
-    let wanted = BlockDecodingStrategy::UptoBytes(limit);
-    if !decoder.decode_blocks(body, wanted).ok()? {
+
+    let strategy = BlockDecodingStrategy::UptoBytes(limit);
+    let is_finished = decoder.decode_blocks(body, strategy).ok()?;
+    if !is_finished {
         decoder
             .decode_blocks(&ZSTD_END[..], BlockDecodingStrategy::All)
             .ok()?;
@@ -58,7 +63,7 @@ fn decode_zstd(mut body: &[u8], limit: usize) -> Option<FrameDecoder> {
     Some(decoder)
 }
 
-/// The result never has room for more than `limit` bytes.
+/// Reads at most `limit` bytes. The capacity of the result never exceeds `limit` either.
 fn read_up_to(mut decoder: impl Read, limit: usize) -> Option<Vec<u8>> {
     let mut content = Vec::new();
     while content.len() < limit {

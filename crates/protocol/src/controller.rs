@@ -16,7 +16,7 @@ pub mod admin;
 pub const ACCEPT_LOSS: &str = "acceptLoss";
 
 /// A field of CONTROLLER_MEMBER_HEARTBEAT: the id in `controllerDLegerPeers` of a leader that the
-/// member does not reach. A name server that follows this leader forwards the heartbeat.
+/// member cannot reach. A name server that follows this leader forwards the heartbeat to it.
 pub const FORWARD_TO: &str = "forwardTo";
 
 /// The id of a member in its group, from 1. It is also its `brokerId` while it is a slave.
@@ -39,20 +39,20 @@ impl ElectionTimeout {
         Self(ms)
     }
 
-    /// The timeout itself.
+    /// The timeout as a [`Duration`].
     pub const fn duration(self) -> Duration {
         Duration::from_millis(self.0 as u64)
     }
 
-    /// The controller's leader answers heartbeats only while a majority has confirmed, within this
-    /// time, that it leads.
+    /// The lease of the controller's leader. It responds to heartbeats only if a majority has
+    /// confirmed its leadership within this time.
     pub fn leader_lease(self) -> Duration {
         self.duration() / 4
     }
 
-    /// An asynchronous master acknowledges without its slaves for this long after it has sent a
-    /// heartbeat that was confirmed. A lease from a former leader of the controller thus ends
-    /// before the next leader can elect another master.
+    /// The lease of an asynchronous master: for this long after sending a heartbeat that was
+    /// confirmed, it may acknowledge messages without its slaves. A lease granted by a former
+    /// controller leader thus expires before the next leader can elect another master.
     pub fn master_lease(self) -> Duration {
         self.duration() - self.leader_lease()
     }
@@ -74,7 +74,8 @@ pub struct ReplicaAddresses {
 }
 
 impl ReplicaAddresses {
-    /// How people call the member with this id: by its pod, or else `member 2`.
+    /// The display name of the member with this id: its pod's name, or else a text such as
+    /// `member 2`.
     pub fn member_name(&self, id: ReplicaId) -> String {
         match self.pod.as_str() {
             "" => format!("member {id}"),
@@ -119,11 +120,11 @@ impl fmt::Display for ElectionReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MasterElectionRecord {
-    /// Why it was held.
+    /// Why the election was held.
     pub reason: ElectionReason,
-    /// The master before it.
+    /// The master before the election, if any.
     pub previous_master: Option<ReplicaId>,
-    /// Its time on the controller's clock, in ms since 1970.
+    /// The time of the election on the controller's clock, in ms since 1970.
     pub time_ms: i64,
 }
 
@@ -138,7 +139,7 @@ pub struct ControllerBrokerGroupState {
     pub broker_name: String,
     /// Grows with every change of this state.
     pub version: u64,
-    /// Identifies the group's log. A log that was restored or begun again has another id.
+    /// Identifies the group's log. A log that was restored or recreated has a different id.
     pub log_id: u64,
     /// Grows with every election.
     pub epoch: u64,
@@ -146,13 +147,14 @@ pub struct ControllerBrokerGroupState {
     pub master: ReplicaId,
     /// The [`ReplicaHeartbeat::session`] that was elected. A restarted master needs a new epoch.
     pub master_session: u64,
-    /// That of the master. The controller and the slaves use it, too, so the master's lease is safe
-    /// while the members have different settings.
+    /// The master's election timeout. The controller and the slaves use it too, so the master's
+    /// lease is safe even while the members have different settings.
     pub election_timeout: ElectionTimeout,
     /// The members for which the master waits, including itself. Only these are elected.
     pub in_sync: BTreeSet<ReplicaId>,
-    /// Those of them that were gone or not trusted at the election. They stay until the master has
-    /// begun its epoch and proposes a set without them, because it may fail to begin.
+    /// The in-sync members that were gone or untrusted at the election. Because the master may fail
+    /// to begin its epoch, they stay in `in_sync` until it has done so and proposes a set without
+    /// them.
     #[serde(rename = "leaving")]
     pub leaving_in_sync: BTreeSet<ReplicaId>,
     /// All members.
@@ -177,18 +179,18 @@ impl ControllerBrokerGroupState {
 /// What a member does in the epoch [`ReplicaHeartbeat::seen_epoch`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaActivityInEpoch {
-    /// It has no master, and has not given up on one.
+    /// The member has no master, and has not given up on one.
     #[default]
     Waiting,
-    /// It copies the master's log.
+    /// The member replicates the master's log.
     Following,
     /// The master's port refuses connections.
     MasterRefused,
-    /// It has not heard from the master for the timeout.
+    /// The member has not heard from the master for an election timeout.
     MasterSilent,
-    /// It is the master, or about to serve as such.
+    /// The member is the master, or about to serve as such.
     Leading,
-    /// It was elected, and will acknowledge nothing more in this epoch.
+    /// The member was elected, but will acknowledge nothing more in this epoch.
     Resigned,
 }
 
@@ -201,7 +203,7 @@ pub struct ReplicaHeartbeat {
     /// `brokerName`.
     #[serde(rename = "group")]
     pub broker_name: String,
-    /// 0 asks the controller for an id.
+    /// The member's id, or 0 to ask the controller for one.
     pub id: ReplicaId,
     /// A random number for each start of the process.
     pub session: u64,
@@ -209,30 +211,31 @@ pub struct ReplicaHeartbeat {
     pub sequence: u64,
     /// Where the member listens.
     pub addresses: ReplicaAddresses,
-    /// How many members the group has, as far as this one knows.
+    /// How many members the group has, as far as this member knows.
     pub replicas: usize,
-    /// Its own setting, which counts for the group while it is master.
+    /// The member's own setting, which applies to the whole group while this member is master.
     pub election_timeout: ElectionTimeout,
-    /// `None` for a store that has not been a part of a group of ours.
+    /// The id of the member's log; `None` if its store has never been part of one of our groups.
     pub log_id: Option<u64>,
-    /// The epoch at the end of its log; 0 if it has none.
+    /// The epoch at the end of the member's log; 0 if there is none.
     pub last_epoch: u64,
-    /// The end of its log in bytes; 0 if the log is empty.
+    /// The end of the member's log in bytes; 0 if the log is empty.
     #[serde(rename = "end")]
     pub max_phy_offset: u64,
-    /// False from an empty volume or a power cut until the member has caught up: it may lack what
-    /// it has acknowledged.
+    /// Whether the member is sure to have everything that it acknowledged. After a power cut or a
+    /// start with an empty volume, this is false until the member has caught up.
     pub is_trusted: bool,
-    /// False while it is stopping, its disk is full or hangs, or no name server registers it.
+    /// Whether the member could serve as master. False while it is stopping, its disk is full or
+    /// hangs, or no name server registers it.
     pub may_lead: bool,
-    /// The highest epoch that it knows of.
+    /// The highest epoch that the member knows of.
     pub seen_epoch: u64,
-    /// The newest [`ControllerBrokerGroupState::version`] that it has seen.
+    /// The newest [`ControllerBrokerGroupState::version`] that the member has seen.
     #[serde(rename = "seenVersion")]
     pub seen_state_version: u64,
-    /// What it does.
+    /// What the member is doing in `seen_epoch`.
     pub activity: ReplicaActivityInEpoch,
-    /// From a master: the in-sync set that shall replace that of `seen_state_version`.
+    /// Only from a master: the proposed replacement for the in-sync set of `seen_state_version`.
     #[serde(rename = "proposal")]
     pub proposed_in_sync: Option<BTreeSet<ReplicaId>>,
 }
@@ -243,15 +246,17 @@ pub struct ReplicaHeartbeat {
 pub struct ReplicaHeartbeatResponse {
     /// The id of the member.
     pub id: ReplicaId,
-    /// `None` until all members of a new group have reported.
+    /// The group's state; `None` until all members of a new group have reported.
     pub state: Option<ControllerBrokerGroupState>,
-    /// The master shall resign, so that this member can be elected.
+    /// If set, the master should resign so that the member with this id can be elected.
     pub successor: Option<ReplicaId>,
-    /// An in-sync slave may soon be able to succeed the master, so one that stops shall wait.
+    /// Whether an in-sync slave may soon be able to succeed the master. A stopping master should
+    /// then wait for the handover.
     pub has_candidate: bool,
-    /// The master has not reached the controller for long, so its slaves shall give it up.
+    /// Whether the master has been out of contact with the controller for so long that its slaves
+    /// should give up on it.
     pub is_master_cut_off: bool,
-    /// As [`BrokerGroupFailoverStatus::problem`].
+    /// Why the group has no master, and the remedy.
     pub problem: Option<String>,
 }
 
@@ -259,9 +264,9 @@ pub struct ReplicaHeartbeatResponse {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaLiveness {
-    /// Whether its heartbeats arrive.
+    /// Whether the member's heartbeats are arriving.
     pub is_alive: bool,
-    /// Its last heartbeat.
+    /// The member's last heartbeat.
     pub report: ReplicaHeartbeat,
 }
 
@@ -275,7 +280,7 @@ pub struct BrokerGroupFailoverStatus {
     /// `brokerName`.
     #[serde(rename = "group")]
     pub broker_name: String,
-    /// `None` until all members of a new group have reported.
+    /// The group's state; `None` until all members of a new group have reported.
     pub state: Option<ControllerBrokerGroupState>,
     /// The members that have reported to this leader.
     pub members: BTreeMap<ReplicaId, ReplicaLiveness>,
@@ -283,20 +288,20 @@ pub struct BrokerGroupFailoverStatus {
     pub problem: Option<String>,
 }
 
-/// A broker's response to FAILOVER_STATUS: its group as it sees it.
+/// A broker's response to FAILOVER_STATUS: the broker's own view of its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaFailoverStatus {
-    /// What it tells the controller.
+    /// The heartbeat that the broker sends to the controller.
     pub report: ReplicaHeartbeat,
-    /// The newest state that it has seen.
+    /// The newest group state that the broker has seen.
     pub state: Option<ControllerBrokerGroupState>,
-    /// Whether it serves as master.
+    /// Whether the broker serves as master.
     pub is_master: bool,
     /// Whether the controller has answered within the timeout. If not, nobody can be elected.
     pub has_controller: bool,
     /// On a master: whether it refuses sends, because too few members are in sync.
     pub refuses_sends: bool,
-    /// Why it neither leads nor follows, and the remedy.
+    /// Why the broker neither leads nor follows, and the remedy.
     pub problem: Option<String>,
 }

@@ -61,6 +61,8 @@ pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
     if digits.is_empty() || digits.len() > 18 {
         return parse_lenient_int(text);
     }
+
+    // At most 18 digits cannot overflow an `i64`.
     let mut value = 0i64;
     for byte in digits {
         let digit = byte.wrapping_sub(b'0');
@@ -69,11 +71,9 @@ pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
         }
         value = value * 10 + i64::from(digit);
     }
-    Some(if text.len() == digits.len() {
-        value
-    } else {
-        -value
-    })
+
+    let is_negative = text.len() != digits.len();
+    Some(if is_negative { -value } else { value })
 }
 
 #[cold]
@@ -121,17 +121,16 @@ pub fn to_fields<H: Serialize>(header: &H) -> ExtFields {
 pub fn from_fields<'a, H: DeserializeOwned>(
     fields: impl Iterator<Item = (Cow<'a, str>, Cow<'a, str>)>,
 ) -> Result<H, CustomHeaderError> {
-    // If a name occurs twice, the last value counts, as in a Java map.
+    // If a name occurs twice, the last value wins, as in a Java map.
     let fields: BTreeMap<_, _> = fields.collect();
-    H::deserialize(MapDeserializer::new(fields.into_iter().map(
-        |(field, value)| {
-            let value = ExtFieldValueDeserializer {
-                field: field.clone(),
-                value,
-            };
-            (ExtFieldNameDeserializer(field), value)
-        },
-    )))
+    let entries = fields.into_iter().map(|(field, value)| {
+        let value_deserializer = ExtFieldValueDeserializer {
+            field: field.clone(),
+            value,
+        };
+        (ExtFieldNameDeserializer(field), value_deserializer)
+    });
+    H::deserialize(MapDeserializer::new(entries))
 }
 
 struct ExtFieldNameDeserializer<'a>(Cow<'a, str>);

@@ -13,8 +13,8 @@ pub const MAX_BODY: usize = MAX_FRAME - 64 * 1024;
 /// Bit of `flag` that marks a response.
 pub const FLAG_RESPONSE: i32 = 1;
 
-/// Bit of `flag` of a request that must not be answered. In a *response* it means that it must not
-/// be sent, see [`super::RemotingCommand::reply_to`].
+/// Bit of `flag` that marks a request which expects no response. A *response* with this bit must
+/// not be sent; see [`super::RemotingCommand::reply_to`].
 pub const FLAG_ONEWAY: i32 = 2;
 
 /// Longest header of a frame; its length field has 24 bits.
@@ -50,7 +50,7 @@ pub enum DecodeError {
     RecordSize(usize),
 }
 
-/// Format of a header. Each frame may use another one.
+/// Format of a header. It may differ from frame to frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SerializeType {
     /// A JSON object.
@@ -108,23 +108,26 @@ pub(super) fn end_frame(
     let header_len = out.len() - start - 8;
     debug_assert!(header_len <= MAX_HEADER);
     let length = (4 + header_len + body_len) as u32;
-    let mark = (serialize_type as u32) << 24 | (header_len & MAX_HEADER) as u32;
+    let type_and_header_len = (serialize_type as u32) << 24 | (header_len & MAX_HEADER) as u32;
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
-    out[start + 4..start + 8].copy_from_slice(&mark.to_be_bytes());
+    out[start + 4..start + 8].copy_from_slice(&type_and_header_len.to_be_bytes());
 }
 
 /// Writes a JSON string with quotes.
 pub(super) fn put_json_str(out: &mut BytesMut, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
+
     out.put_u8(b'"');
+
+    // Copy the runs of bytes between the escapes in one piece each.
     let bytes = text.as_bytes();
-    let mut plain = 0;
-    for (at, &byte) in bytes.iter().enumerate() {
+    let mut run_start = 0;
+    for (index, &byte) in bytes.iter().enumerate() {
         if byte >= 0x20 && byte != b'"' && byte != b'\\' {
             continue;
         }
-        out.put_slice(&bytes[plain..at]);
-        plain = at + 1;
+        out.put_slice(&bytes[run_start..index]);
+        run_start = index + 1;
         match byte {
             b'"' => out.put_slice(b"\\\""),
             b'\\' => out.put_slice(b"\\\\"),
@@ -141,7 +144,8 @@ pub(super) fn put_json_str(out: &mut BytesMut, text: &str) {
             ]),
         }
     }
-    out.put_slice(&bytes[plain..]);
+
+    out.put_slice(&bytes[run_start..]);
     out.put_u8(b'"');
 }
 
@@ -203,19 +207,23 @@ impl<'o> RemotingFrameHeaderWriter<'o> {
                 let remark = fixed.remark.unwrap_or_default();
                 out.put_i32(remark.len() as i32);
                 out.put_slice(remark.as_bytes());
+
+                // A placeholder for the length of the ext fields, which `end` fills in.
                 out.put_i32(0);
             }
         }
-        let ext_start = out.len();
+
+        let ext_fields_start = out.len();
         RemotingFrameHeaderWriter {
             out,
             frame_start,
             serialize_type,
-            ext_fields_start: ext_start,
+            ext_fields_start,
             field_count: 0,
         }
     }
 
+    /// Writes the part of an ext field that precedes its value.
     fn open(&mut self, key: &str) {
         match self.serialize_type {
             SerializeType::Json => {

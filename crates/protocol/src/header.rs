@@ -7,11 +7,12 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Our brokers register a large table in several frames, in the order of the topics' names. These
-/// two fields of a registration (103), which upstream does not know, say that the frame has every
-/// topic after the first name and up to the second.
+/// Our own field of a registration (103). Our brokers register a large topic table in several
+/// frames, ordered by topic name. A frame contains every topic whose name is after this field's
+/// value, up to that of [`TABLE_UP_TO`].
 pub const TABLE_AFTER: &str = "tableAfter";
-/// See [`TABLE_AFTER`].
+/// Our own field of a registration (103): the last topic name that the frame covers. See
+/// [`TABLE_AFTER`].
 pub const TABLE_UP_TO: &str = "tableUpTo";
 
 macro_rules! headers {
@@ -338,7 +339,7 @@ headers! {
         consumer_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// -1 for any queue.
+        /// Index of the queue, or -1 for any queue.
         queue_id: i32,
         /// Upper limit for the number of messages returned.
         max_msg_nums: i32,
@@ -381,7 +382,7 @@ headers! {
     /// Header of POP_LITE_MESSAGE (200070). The response has a [`PopMessageResponseHeader`], whose
     /// `order_count_info` has one entry for each message.
     PopLiteMessageRequestHeader {
-        /// The client whose subscriptions count.
+        /// The client whose subscriptions select the lite topics.
         client_id: String,
         /// Name of the consumer group, including any namespace.
         consumer_group: String,
@@ -395,7 +396,8 @@ headers! {
         poll_time: i64,
         /// When the client made the request, in milliseconds since the epoch.
         born_time: i64,
-        /// A client repeats it if it got no response, and gets the same messages.
+        /// Identifies the attempt. A client that got no response retries with the same id, and gets
+        /// the same messages.
         attempt_id: Option<String>,
     }
 
@@ -405,7 +407,7 @@ headers! {
         lite_topic: String,
         /// Name of the consumer group, including any namespace.
         consumer_group: String,
-        /// The client that has lost it.
+        /// The client that has lost the lite topic.
         client_id: String,
     }
 
@@ -517,7 +519,7 @@ headers! {
 /// Ext field of QUERY_MESSAGE (12) that restricts the search to unique keys.
 pub const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
-/// Ext fields that every response to a send has.
+/// Ext field with the broker's region, which every response to a send has.
 pub const MSG_REGION: &str = "MSG_REGION";
 /// Tells the client whether the broker has message tracing enabled.
 pub const TRACE_ON: &str = "TRACE_ON";
@@ -777,8 +779,8 @@ headers! {
         group: String,
     }
 
-    /// Header of GET_BROKER_CONFIG (26). `config_hash` is our own field: the hash of the file with
-    /// which the broker started.
+    /// Ext fields of the response to GET_BROKER_CONFIG (26). `config_hash` is our own field: the
+    /// hash of the file with which the broker started.
     GetBrokerConfigResponseHeader {
         /// The configuration's data version as JSON.
         #[serde(default)]
@@ -952,7 +954,7 @@ headers! {
     GetLiteTopicInfoRequestHeader {
         /// A topic of the type `LITE`.
         parent_topic: String,
-        /// The name below the parent.
+        /// Name of the lite topic within its parent.
         lite_topic: String,
     }
 
@@ -972,7 +974,7 @@ headers! {
     GetLiteGroupInfoRequestHeader {
         /// Name of the consumer group.
         group: String,
-        /// Asks for the lag in this lite topic, instead of that in all.
+        /// If set, requests the lag in this lite topic only, instead of in all of them.
         lite_topic: Option<String>,
         /// Length of the lists in the response.
         top_k: Option<i32>,
@@ -982,7 +984,7 @@ headers! {
     TriggerLiteDispatchRequestHeader {
         /// Name of the consumer group.
         group: String,
-        /// One member, instead of all.
+        /// If set, restricts the request to this member of the group.
         client_id: Option<String>,
     }
 }

@@ -5,7 +5,7 @@
 //! decoder: unknown keys, numbers and booleans as ext values, any order, white space, `null`, and
 //! invalid UTF-8 (which is replaced).
 
-// A view may refer to the cached send that it repeats, so these belong together.
+// These modules are nested here because a view may refer to the cached send header that it repeats.
 pub(crate) mod header_cache;
 pub mod send;
 mod send_cache;
@@ -25,10 +25,10 @@ use super::{LanguageCode, json};
 /// Size of a binary header without remark and ext fields.
 const BINARY_FIXED: usize = 21;
 
-/// Number of fields in an [`JsonHeaderFieldIndex`]. A send has 14.
+/// Maximum number of fields in a [`JsonHeaderFieldIndex`]. A send has 14.
 const MAX_INDEXED_FIELDS: usize = 16;
 
-/// Longest header for an [`JsonHeaderFieldIndex`].
+/// Maximum length of a header that can have a [`JsonHeaderFieldIndex`].
 const MAX_INDEXED_HEADER_LEN: usize = i16::MAX as usize;
 
 /// Position of a text in the header, and whether it has escapes. Valid only for headers of at most
@@ -51,11 +51,12 @@ impl HeaderTextSpan {
         }
     }
 
-    /// A place without escapes.
+    /// The span of a text without escapes.
     pub(super) fn plain(start: usize, end: usize) -> Self {
         Self::new(start, end, false)
     }
 
+    /// The span of `text`, which ends at position `end` of the header.
     fn of(text: EscapedHeaderText<'_>, end: usize) -> Self {
         Self::new(end - text.bytes.len(), end, text.escaped)
     }
@@ -73,7 +74,7 @@ impl HeaderTextSpan {
     }
 }
 
-/// Whether quotes stand around a value, so that it ends there and not where its digits or letters
+/// Whether a value is enclosed in quotes. An unquoted value ends wherever its digits or letters
 /// end.
 pub(super) fn is_quoted(header: &[u8], value: HeaderTextSpan) -> bool {
     let value = value.range();
@@ -86,7 +87,7 @@ pub(super) struct JsonHeaderFieldIndex {
     key_and_value_spans: [[HeaderTextSpan; 2]; MAX_INDEXED_FIELDS],
     /// Number of fields. If it is higher than [`MAX_INDEXED_FIELDS`], the index cannot be used.
     field_count: usize,
-    /// The opaque.
+    /// The position of the opaque's value.
     pub(super) opaque: HeaderTextSpan,
 }
 
@@ -125,7 +126,7 @@ pub struct RemotingHeaderView<'a> {
     pub flag: i32,
     remark: Option<EscapedHeaderText<'a>>,
     ext: ExtFieldsRepresentation<'a>,
-    /// Set if this is a send that repeats a known one.
+    /// Set if this header repeats a send header that the connection has cached.
     send_cache_hit: Option<SendHeaderCacheHit<'a>>,
 }
 
@@ -143,7 +144,7 @@ impl<'a> RemotingHeaderView<'a> {
     }
 
     /// Parses any header that upstream accepts. A header in fastjson's dialect is first converted
-    /// to plain JSON in `strict`.
+    /// to plain JSON in `strict_json`.
     ///
     /// # Errors
     ///
@@ -151,15 +152,15 @@ impl<'a> RemotingHeaderView<'a> {
     pub fn parse_dialect(
         serialize_type: SerializeType,
         header: &'a [u8],
-        strict: &'a mut Vec<u8>,
+        strict_json: &'a mut Vec<u8>,
     ) -> Result<Self, DecodeError> {
         let error = match Self::parse(serialize_type, header) {
             Err(error) if serialize_type == SerializeType::Json => error,
-            done => return done,
+            result => return result,
         };
-        let odd: SlowPathJsonHeader = json::from_slice(header).map_err(|_| error)?;
-        *strict = json::to_vec(&odd, json::MessageQueueJsonKeyStyle::Escaped);
-        Self::parse(serialize_type, strict)
+        let parsed_header: SlowPathJsonHeader = json::from_slice(header).map_err(|_| error)?;
+        *strict_json = json::to_vec(&parsed_header, json::MessageQueueJsonKeyStyle::Escaped);
+        Self::parse(serialize_type, strict_json)
     }
 
     /// Whether [`FLAG_RESPONSE`] is set.
@@ -206,8 +207,8 @@ impl<'a> RemotingHeaderView<'a> {
         )
     }
 
-    /// This view with the ext fields of `header`, whose positions are in `index`; without them if
-    /// the index cannot be used.
+    /// Returns this view with its ext fields read through `index`, which holds their positions in
+    /// `header`. Returns the view unchanged if the index cannot be used.
     pub(super) fn indexed(self, header: &'a [u8], index: &'a JsonHeaderFieldIndex) -> Self {
         match index.fields() {
             Some(fields) => RemotingHeaderView {
@@ -237,7 +238,8 @@ impl<'a> RemotingHeaderView<'a> {
         header: &'a [u8],
         index: &mut JsonHeaderFieldIndex,
     ) -> Result<Self, DecodeError> {
-        (index.field_count, index.opaque) = (0, HeaderTextSpan::default());
+        index.field_count = 0;
+        index.opaque = HeaderTextSpan::default();
         let mut view = RemotingHeaderView {
             code: 0,
             language: LanguageCode::Other,
@@ -248,54 +250,41 @@ impl<'a> RemotingHeaderView<'a> {
             ext: ExtFieldsRepresentation::Json(&[]),
             send_cache_hit: None,
         };
-        let mut scan = JsonScanner {
+        let mut scanner = JsonScanner {
             input: header,
             position: 0,
         };
-        scan.expect(b'{')?;
-        if !scan.consume_close(b'}') {
+
+        scanner.expect(b'{')?;
+        if !scanner.consume_close(b'}') {
             loop {
-                let key = scan.key()?;
+                let key = scanner.key()?;
                 match key.bytes {
-                    b"code" => view.code = scan.int()?,
+                    b"code" => view.code = scanner.int()?,
                     b"opaque" => {
-                        let start = scan.position;
-                        view.opaque = scan.int()?;
-                        index.opaque = HeaderTextSpan::new(start, scan.position, false);
+                        let start = scanner.position;
+                        view.opaque = scanner.int()?;
+                        index.opaque = HeaderTextSpan::new(start, scanner.position, false);
                     }
-                    b"flag" => view.flag = scan.int()?,
-                    b"version" => view.version = scan.int()?,
-                    b"language" => {
-                        view.language = match scan.value()? {
-                            ScannedJsonValue::Text(name) => {
-                                LanguageCode::from_name_bytes(name.bytes)
-                            }
-                            ScannedJsonValue::Literal(number) => {
-                                LanguageCode::from_number(parse_int(number).unwrap_or(-1))
-                            }
-                            ScannedJsonValue::Null => LanguageCode::Other,
-                        }
-                    }
-                    b"remark" => {
-                        view.remark = match scan.value()? {
-                            ScannedJsonValue::Text(text) => Some(text),
-                            ScannedJsonValue::Literal(raw) => Some(EscapedHeaderText::plain(raw)),
-                            ScannedJsonValue::Null => None,
-                        }
-                    }
-                    b"extFields" => view.ext = scan.ext(index)?,
+                    b"flag" => view.flag = scanner.int()?,
+                    b"version" => view.version = scanner.int()?,
+                    b"language" => view.language = scanner.language()?,
+                    b"remark" => view.remark = scanner.remark()?,
+                    b"extFields" => view.ext = scanner.ext(index)?,
                     _ => {
-                        scan.value()?;
+                        scanner.value()?;
                     }
                 }
-                if !scan.more(b'}')? {
+                if !scanner.more(b'}')? {
                     break;
                 }
             }
         }
-        scan.skip_whitespace();
-        if scan.position != header.len() {
-            return Err(scan.error());
+
+        // Only white space may follow the object.
+        scanner.skip_whitespace();
+        if scanner.position != header.len() {
+            return Err(scanner.error());
         }
         Ok(view)
     }
@@ -304,17 +293,26 @@ impl<'a> RemotingHeaderView<'a> {
         let Some((fixed, rest)) = header.split_at_checked(BINARY_FIXED - 8) else {
             return Err(DecodeError::Truncated);
         };
-        let int = |at: usize| {
-            i32::from_be_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]])
+        let int = |offset: usize| {
+            i32::from_be_bytes([
+                fixed[offset],
+                fixed[offset + 1],
+                fixed[offset + 2],
+                fixed[offset + 3],
+            ])
         };
-        let short = |at: usize| i16::from_be_bytes([fixed[at], fixed[at + 1]]);
+        let short = |offset: usize| i16::from_be_bytes([fixed[offset], fixed[offset + 1]]);
+
         let (remark, rest) = take_long(rest)?;
         let (ext, _) = take_long(rest)?;
+
+        // Validate the ext fields now, so that iterating over them cannot fail.
         let mut entries = ext;
         while !entries.is_empty() {
             let (_, after_key) = take_short(entries)?;
             (_, entries) = take_long(after_key)?;
         }
+
         Ok(RemotingHeaderView {
             code: short(0).into(),
             language: LanguageCode::from_number(fixed[2].into()),
@@ -328,8 +326,7 @@ impl<'a> RemotingHeaderView<'a> {
     }
 }
 
-/// A JSON header that the fast parser does not accept, because no current client writes it like
-/// this.
+/// A JSON header in a form that the fast parser rejects. No current client writes such headers.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct SlowPathJsonHeader {
@@ -342,7 +339,7 @@ struct SlowPathJsonHeader {
     version: i32,
 }
 
-/// Takes a string with a four-byte length. Also returns the rest.
+/// Splits off a string that has a four-byte length prefix. Returns the string and the rest.
 fn take_long(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     let (length, rest) = bytes.split_first_chunk().ok_or(DecodeError::Truncated)?;
     usize::try_from(i32::from_be_bytes(*length))
@@ -351,7 +348,7 @@ fn take_long(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
         .ok_or(DecodeError::Truncated)
 }
 
-/// Takes a string with a two-byte length. Also returns the rest.
+/// Splits off a string that has a two-byte length prefix. Returns the string and the rest.
 fn take_short(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     let (length, rest) = bytes.split_first_chunk().ok_or(DecodeError::Truncated)?;
     usize::try_from(i16::from_be_bytes(*length))
@@ -379,18 +376,20 @@ impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
                 Some((key.text(header)?, value.text(header)?))
             }
             ExtFieldsRepresentation::Json(input) => {
-                let mut scan = JsonScanner {
+                let mut scanner = JsonScanner {
                     input,
                     position: self.position,
                 };
+
+                // Loop to skip members whose value is null.
                 loop {
-                    scan.skip_whitespace();
-                    if scan.peek() == Some(b',') {
-                        scan.position += 1;
+                    scanner.skip_whitespace();
+                    if scanner.peek() == Some(b',') {
+                        scanner.position += 1;
                     }
-                    let key = scan.key().ok()?;
-                    let value = scan.value().ok()?;
-                    self.position = scan.position;
+                    let key = scanner.key().ok()?;
+                    let value = scanner.value().ok()?;
+                    self.position = scanner.position;
                     match value {
                         ScannedJsonValue::Text(text) => return Some((key, text)),
                         ScannedJsonValue::Literal(raw) => {
@@ -462,12 +461,12 @@ impl<'a> JsonScanner<'a> {
     /// Skips `close` if it is the next character, and returns whether it was.
     fn consume_close(&mut self, close: u8) -> bool {
         self.skip_whitespace();
-        let found = self.peek() == Some(close);
-        self.position += usize::from(found);
-        found
+        let is_closed = self.peek() == Some(close);
+        self.position += usize::from(is_closed);
+        is_closed
     }
 
-    /// After a member: returns true for a comma, false for `close`.
+    /// Consumes the separator after a member. Returns true for a comma, and false for `close`.
     #[inline]
     fn more(&mut self, close: u8) -> Result<bool, DecodeError> {
         self.skip_whitespace();
@@ -498,17 +497,17 @@ impl<'a> JsonScanner<'a> {
         let start = self.position;
         let mut escaped = false;
         loop {
-            let at =
+            let delimiter =
                 find_quote_or_backslash(self.input, self.position).ok_or(DecodeError::Truncated)?;
-            if self.input[at] == b'"' {
-                self.position = at + 1;
+            if self.input[delimiter] == b'"' {
+                self.position = delimiter + 1;
                 return Ok(EscapedHeaderText {
-                    bytes: &self.input[start..at],
+                    bytes: &self.input[start..delimiter],
                     escaped,
                 });
             }
             escaped = true;
-            self.position = at + 2;
+            self.position = delimiter + 2;
         }
     }
 
@@ -521,23 +520,67 @@ impl<'a> JsonScanner<'a> {
         if self.peek() != Some(b'"') {
             return None;
         }
-        let key = self.position + 1;
-        let key_end = find_quote_or_backslash(input, key)?;
+
+        let key_start = self.position + 1;
+        let key_end = find_quote_or_backslash(input, key_start)?;
         if input.get(key_end..)?.first_chunk() != Some(b"\":\"") {
             return None;
         }
-        let value = key_end + 3;
-        let mut end = find_quote_or_backslash(input, value)?;
+
+        let value_start = key_end + 3;
+        let mut value_end = find_quote_or_backslash(input, value_start)?;
         let mut escaped = false;
-        while input[end] == b'\\' {
+        while input[value_end] == b'\\' {
             escaped = true;
-            end = find_quote_or_backslash(input, end + 2)?;
+            value_end = find_quote_or_backslash(input, value_end + 2)?;
         }
-        self.position = end + 1;
+
+        self.position = value_end + 1;
         Some([
-            HeaderTextSpan::new(key, key_end, false),
-            HeaderTextSpan::new(value, end, escaped),
+            HeaderTextSpan::new(key_start, key_end, false),
+            HeaderTextSpan::new(value_start, value_end, escaped),
         ])
+    }
+
+    /// Reads one ext member in any valid form. Returns `None` if its value is null.
+    #[inline]
+    fn general_member(&mut self) -> Result<Option<[HeaderTextSpan; 2]>, DecodeError> {
+        // After a string, the cursor is one past the closing quote.
+        self.expect(b'"')?;
+        let key = self.string()?;
+        let key_span = HeaderTextSpan::of(key, self.position - 1);
+
+        self.expect(b':')?;
+        let value_span = match self.value()? {
+            ScannedJsonValue::Text(text) => HeaderTextSpan::of(text, self.position - 1),
+            ScannedJsonValue::Literal(raw) => {
+                HeaderTextSpan::of(EscapedHeaderText::plain(raw), self.position)
+            }
+            ScannedJsonValue::Null => return Ok(None),
+        };
+        Ok(Some([key_span, value_span]))
+    }
+
+    /// Reads the sender's language, which is a name or a number.
+    #[inline]
+    fn language(&mut self) -> Result<LanguageCode, DecodeError> {
+        Ok(match self.value()? {
+            ScannedJsonValue::Text(name) => LanguageCode::from_name_bytes(name.bytes),
+            ScannedJsonValue::Literal(number) => {
+                LanguageCode::from_number(parse_int(number).unwrap_or(-1))
+            }
+            ScannedJsonValue::Null => LanguageCode::Other,
+        })
+    }
+
+    /// Reads the remark as text, whatever its JSON type. Returns `None` if it is null.
+    #[inline]
+    fn remark(&mut self) -> Result<Option<EscapedHeaderText<'a>>, DecodeError> {
+        Ok(match self.value()? {
+            ScannedJsonValue::Text(text) => Some(text),
+            ScannedJsonValue::Literal(raw) => Some(EscapedHeaderText::plain(raw)),
+            ScannedJsonValue::Null => None,
+        })
     }
 
     #[inline]
@@ -594,13 +637,15 @@ impl<'a> JsonScanner<'a> {
     fn int(&mut self) -> Result<i32, DecodeError> {
         /// A number with this many digits always fits into an `i32`.
         const SHORT: usize = 9;
-        let at = self.position;
+
+        // The fast path: a few digits, directly followed by the end of the member.
+        let start = self.position;
         let mut number = 0;
-        for (index, byte) in self.input.iter().skip(at).take(SHORT + 1).enumerate() {
+        for (index, byte) in self.input.iter().skip(start).take(SHORT + 1).enumerate() {
             let digit = byte.wrapping_sub(b'0');
             if digit > 9 {
                 if index > 0 && matches!(byte, b',' | b'}') {
-                    self.position = at + index;
+                    self.position = start + index;
                     return Ok(number);
                 }
                 break;
@@ -609,7 +654,8 @@ impl<'a> JsonScanner<'a> {
                 number = number * 10 + i32::from(digit);
             }
         }
-        self.lenient_int(at)
+
+        self.lenient_int(start)
     }
 
     /// Reads a number with more digits, with a sign or a fraction, or in quotes.
@@ -625,7 +671,8 @@ impl<'a> JsonScanner<'a> {
             .ok_or(DecodeError::Json { at })
     }
 
-    /// Reads the ext object and checks each member.
+    /// Reads and validates the `extFields` object, and stores the positions of its members in
+    /// `index`.
     fn ext(
         &mut self,
         index: &mut JsonHeaderFieldIndex,
@@ -638,50 +685,34 @@ impl<'a> JsonScanner<'a> {
                 _ => Err(self.error()),
             };
         }
+
         self.position += 1;
         let start = self.position;
         let fields = &mut index.key_and_value_spans;
-        let mut used = 0;
+        let mut field_count = 0;
         if !self.consume_close(b'}') {
             loop {
-                if let Some(member) = self.compact_member() {
-                    if let Some(field) = fields.get_mut(used) {
-                        *field = member;
-                    }
-                    used += 1;
-                    if self.more(b'}')? {
-                        continue;
-                    }
-                    break;
-                }
-                self.expect(b'"')?;
-                let key = self.string()?;
-                // The text has just ended before this position, behind its closing quote.
-                let key = HeaderTextSpan::of(key, self.position - 1);
-                self.expect(b':')?;
-                let value = match self.value()? {
-                    ScannedJsonValue::Text(text) => {
-                        Some(HeaderTextSpan::of(text, self.position - 1))
-                    }
-                    ScannedJsonValue::Literal(raw) => Some(HeaderTextSpan::of(
-                        EscapedHeaderText::plain(raw),
-                        self.position,
-                    )),
-                    ScannedJsonValue::Null => None,
+                let member = match self.compact_member() {
+                    Some(spans) => Some(spans),
+                    None => self.general_member()?,
                 };
-                if let Some(value) = value {
-                    if let Some(field) = fields.get_mut(used) {
-                        *field = [key, value];
+                if let Some(spans) = member {
+                    // Count the members that do not fit, too: the count marks the index as
+                    // unusable.
+                    if let Some(field) = fields.get_mut(field_count) {
+                        *field = spans;
                     }
-                    used += 1;
+                    field_count += 1;
                 }
                 if !self.more(b'}')? {
                     break;
                 }
             }
         }
+
+        // Spans cannot describe positions in a longer header, so its index is marked as unusable.
         index.field_count = match self.input.len() {
-            ..=MAX_INDEXED_HEADER_LEN => used,
+            ..=MAX_INDEXED_HEADER_LEN => field_count,
             _ => usize::MAX,
         };
         Ok(ExtFieldsRepresentation::Json(

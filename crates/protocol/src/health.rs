@@ -1,5 +1,5 @@
-//! What servers report about their health, which Apache RocketMQ does not have. The reports are
-//! fields in the headers of standard responses, so other tools do not see them.
+//! The health reports of our servers, which Apache RocketMQ does not have. They are fields in the
+//! headers of standard responses, so other tools do not see them.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 /// Field in the response to GET_BROKER_RUNTIME_INFO: a [`BrokerHealthReport`] as JSON.
 pub const HEALTH_REPORT_FIELD: &str = "healthReport";
-/// Field in the response to GET_BROKER_CLUSTER_INFO: the names of the broker groups that took
-/// messages and have no registered broker any more, separated by `;`. Absent if there is none.
+/// Field in the response to GET_BROKER_CLUSTER_INFO: the names of the broker groups that used to
+/// accept messages and no longer have a registered broker, separated by `;`. Absent if there are
+/// none.
 pub const MISSING_BROKER_GROUPS_FIELD: &str = "missingBrokerGroups";
 
 /// The replicas of a broker group. Each number includes the master.
@@ -33,8 +34,8 @@ impl ReplicaCounts {
         }
     }
 
-    /// A master's counts, given how many brokers of its group the name servers know. The master
-    /// does not know a slave that has never reached it.
+    /// Raises `expected` to the number of brokers that the name servers know in the group. A master
+    /// alone does not know about a slave that has never reached it.
     pub fn with_registered(self, brokers: usize) -> Self {
         Self {
             expected: self.expected.max(brokers),
@@ -59,9 +60,9 @@ impl ReplicaCounts {
 pub struct ExhaustedQuota {
     /// `user`, `topic` or `group`.
     pub scope: String,
-    /// Whose limit it is.
+    /// The name of the user, topic or group that has the limit.
     pub name: String,
-    /// [`crate::quota::QuotaKind::name`]
+    /// The kind of the limit; see [`crate::quota::QuotaKind::name`].
     pub quota: String,
     /// The value of the limit on this broker.
     pub limit: u64,
@@ -71,11 +72,11 @@ pub struct ExhaustedQuota {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BrokerHealthReport {
-    /// Whether it is the master of its group.
+    /// Whether the broker is the master of its group.
     pub is_master: bool,
     /// Whether the group elects its master.
     pub elects_master: bool,
-    /// Only a master knows `in_sync`; other members report 0.
+    /// The group's replica counts. Only a master knows `in_sync`; other members report 0.
     pub replicas: ReplicaCounts,
     /// In controller mode: whether no master could be elected now, because the controller does not
     /// answer.
@@ -84,15 +85,15 @@ pub struct BrokerHealthReport {
     pub election_problem: Option<String>,
     /// Why the store accepts no messages.
     pub not_writable_reason: Option<String>,
-    /// The statuses with which the broker has failed sends in the last half minute, each with its
-    /// count since the start. Mistakes of clients are left out.
+    /// The statuses with which send requests have failed in the last half minute, each with its
+    /// count since the broker started. Client errors are omitted.
     pub recent_send_failures: BTreeMap<String, u64>,
     /// Some of the quotas that limit requests now, or did in the last half minute.
     pub exhausted_quotas: Vec<ExhaustedQuota>,
-    /// Name servers whose addresses it knows.
+    /// The number of name servers whose addresses the broker knows.
     pub known_name_servers: usize,
-    /// Those of them that accepted its last registration.
+    /// The number of name servers that accepted the broker's last registration.
     pub registered_name_servers: usize,
-    /// The port on its host at which `GET /health` says whether backups succeed.
+    /// The port on the broker's host at which `GET /health` reports whether backups succeed.
     pub backup_sidecar_port: Option<u16>,
 }

@@ -19,7 +19,7 @@ const MAX_DEPTH: usize = 64;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// Longer documents are first parsed as plain JSON.
+/// Documents of at least this many bytes are first tried as plain JSON.
 const LARGE: usize = 256 * 1024;
 
 /// A body that cannot be read.
@@ -67,8 +67,8 @@ impl MessageQueueJsonKeyStyle {
 ///
 /// If the JSON is malformed or does not have the shape of `T`.
 pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
-    // Large tables come from brokers and are plain JSON. Parsed as such they need no tree of
-    // values, which would have 200 MB for 100,000 rows.
+    // Large tables come from brokers and are plain JSON. Parsing them directly avoids a tree of
+    // values, which would take 200 MB for 100,000 rows.
     if text.len() >= LARGE
         && memchr::memmem::find(text, b"\"$ref\"").is_none()
         && let Ok(body) = serde_json::from_slice(text)
@@ -85,27 +85,30 @@ pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
 /// If the text is not exactly one well-formed value.
 pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
-    let mut reader = FastjsonParser {
+    let mut parser = FastjsonParser {
         text,
         position: 0,
         has_references: false,
         is_inside_object_key: false,
     };
-    let mut value = reader.value(0)?;
-    reader.skip_whitespace();
-    if reader.position != text.len() {
-        return Err(reader.error("end of text"));
+
+    let mut value = parser.value(0)?;
+    parser.skip_whitespace();
+    if parser.position != text.len() {
+        return Err(parser.error("end of text"));
     }
-    if reader.has_references {
+
+    if parser.has_references {
         let root = value.clone();
-        resolve(&root, &mut value, &mut MAX_REFERENCED.clone());
+        let mut budget = MAX_REFERENCED;
+        resolve(&root, &mut value, &mut budget);
     }
     Ok(value)
 }
 
 /// Writes compact JSON. Integer keys get quotes, and message queues as keys have the form `style`.
 pub fn to_vec<T: Serialize>(body: &T, style: MessageQueueJsonKeyStyle) -> Vec<u8> {
-    let written = match style {
+    let result = match style {
         MessageQueueJsonKeyStyle::Escaped => serde_json::to_vec(body),
         MessageQueueJsonKeyStyle::Raw => serde_json::to_value(body).map(|value| {
             let mut out = Vec::new();
@@ -113,7 +116,7 @@ pub fn to_vec<T: Serialize>(body: &T, style: MessageQueueJsonKeyStyle) -> Vec<u8
             out
         }),
     };
-    assume_written(written)
+    assume_written(result)
 }
 
 /// Writes compact standard JSON. The keys of all maps must serialize as strings or integers.
@@ -126,7 +129,8 @@ pub fn to_string_pretty<T: Serialize + ?Sized>(value: &T) -> String {
     assume_written(serde_json::to_string_pretty(value))
 }
 
-/// Writing to memory fails only for a type that JSON cannot express, which is a bug of the caller.
+/// Unwraps the result of serializing to memory. That fails only for a type that JSON cannot
+/// express, which is a bug in the caller.
 fn assume_written<T: Default>(written: serde_json::Result<T>) -> T {
     written.unwrap_or_else(|error| {
         debug_assert!(false, "the value cannot be written as JSON: {error}");
@@ -143,13 +147,15 @@ fn write_raw(value: &Value, out: &mut Vec<u8>) {
                 if index > 0 {
                     out.push(b',');
                 }
-                let is_object =
+
+                let is_object_key =
                     key.starts_with('{') && serde_json::from_str::<Map<String, Value>>(key).is_ok();
-                if is_object {
+                if is_object_key {
                     out.extend_from_slice(key.as_bytes());
                 } else {
                     write_plain(key, out);
                 }
+
                 out.push(b':');
                 write_raw(member, out);
             }
@@ -187,9 +193,9 @@ fn resolve(root: &Value, value: &mut Value, budget: &mut usize) {
             if members.len() == 1
                 && let Some(Value::String(path)) = members.get("$ref")
                 && let Some(target) = lookup(root, path)
-                && let Some(left) = budget.checked_sub(estimated_size(target))
+                && let Some(remaining) = budget.checked_sub(estimated_size(target))
             {
-                *budget = left;
+                *budget = remaining;
                 *value = target.clone();
                 return;
             }
@@ -206,7 +212,7 @@ fn resolve(root: &Value, value: &mut Value, budget: &mut usize) {
     }
 }
 
-/// Estimated memory of a copy.
+/// Estimates how many bytes of memory a copy of `value` takes.
 fn estimated_size(value: &Value) -> usize {
     const NODE: usize = 64;
     NODE + match value {
@@ -245,7 +251,7 @@ struct FastjsonParser<'a> {
     text: &'a [u8],
     position: usize,
     has_references: bool,
-    /// Whether this is inside an object that is a key.
+    /// Whether the parser is inside an object that is used as a key.
     is_inside_object_key: bool,
 }
 
@@ -268,14 +274,18 @@ impl FastjsonParser<'_> {
                 Some(b' ' | b'\n' | b'\r' | b'\t') => self.position += 1,
                 Some(b'/') => {
                     let rest = &self.text[self.position..];
-                    let end: &[u8] = match rest.get(1) {
+                    let terminator: &[u8] = match rest.get(1) {
                         Some(b'*') => b"*/",
                         Some(b'/') => b"\n",
                         _ => return,
                     };
-                    let inside = rest[2..].windows(end.len()).position(|part| part == end);
-                    self.position =
-                        inside.map_or(self.text.len(), |at| self.position + 2 + at + end.len());
+                    let comment_len = rest[2..]
+                        .windows(terminator.len())
+                        .position(|part| part == terminator);
+                    self.position = match comment_len {
+                        Some(len) => self.position + 2 + len + terminator.len(),
+                        None => self.text.len(),
+                    };
                 }
                 _ => return,
             }
@@ -289,9 +299,9 @@ impl FastjsonParser<'_> {
             self.position += 1;
             self.skip_whitespace();
         }
-        let closed = self.peek() == Some(close);
-        self.position += usize::from(closed);
-        closed
+        let is_closed = self.peek() == Some(close);
+        self.position += usize::from(is_closed);
+        is_closed
     }
 
     /// Checks that a comma or `close` follows; `close` itself is left for [`Self::consume_close`].
@@ -332,11 +342,13 @@ impl FastjsonParser<'_> {
                 Some(b'{') => self.object_key(depth + 1)?,
                 _ => self.bare_key()?,
             };
+
             self.skip_whitespace();
             if self.peek() != Some(b':') {
                 return Err(self.error("a colon"));
             }
             self.position += 1;
+
             let value = self.value(depth + 1)?;
             self.has_references |= key == "$ref";
             if !value.is_null() {
@@ -350,9 +362,11 @@ impl FastjsonParser<'_> {
     /// Reads an object that is a key, as text. It must not contain further objects as keys, because
     /// each level would double the number of backslashes.
     fn object_key(&mut self, depth: usize) -> Result<String, JsonError> {
-        if std::mem::replace(&mut self.is_inside_object_key, true) {
+        if self.is_inside_object_key {
             return Err(self.error("a plain key"));
         }
+
+        self.is_inside_object_key = true;
         let key = self.object(depth)?.to_string();
         self.is_inside_object_key = false;
         Ok(key)
@@ -387,36 +401,20 @@ impl FastjsonParser<'_> {
         while let Some(b'+' | b'-' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z') = self.peek() {
             self.position += 1;
         }
-        let number = |number: Option<Number>| number.map(Value::Number);
-        let parsed = match &self.text[start..self.position] {
+
+        let value = match &self.text[start..self.position] {
             b"null" | b"undefined" => Some(Value::Null),
             b"true" => Some(Value::Bool(true)),
             b"false" => Some(Value::Bool(false)),
             // fastjson writes these for doubles that are not numbers. They are read as zero, as in
             // Java tools.
-            b"NaN" | b"Infinity" | b"-Infinity" => number(Number::from_f64(0.0)),
-            digits => std::str::from_utf8(digits).ok().and_then(|digits| {
-                digits
-                    .parse::<i64>()
-                    .map(Number::from)
-                    .or_else(|_| digits.parse::<u64>().map(Number::from))
-                    .ok()
-                    .or_else(|| {
-                        let numeric = digits.starts_with(|first: char| {
-                            first.is_ascii_digit() || first == '-' || first == '.'
-                        });
-                        // Suffixes of Java types, as in `12L` and `1.5D`.
-                        let digits = digits.trim_end_matches(['L', 'D', 'F', 'S', 'B']);
-                        match digits.parse::<i64>() {
-                            Ok(whole) if numeric => Some(Number::from(whole)),
-                            _ if numeric => digits.parse().ok().and_then(Number::from_f64),
-                            _ => None,
-                        }
-                    })
-                    .map(Value::Number)
-            }),
+            b"NaN" | b"Infinity" | b"-Infinity" => Number::from_f64(0.0).map(Value::Number),
+            digits => std::str::from_utf8(digits)
+                .ok()
+                .and_then(parse_number)
+                .map(Value::Number),
         };
-        parsed.ok_or(JsonError::Syntax {
+        value.ok_or(JsonError::Syntax {
             at: start,
             expected: "a value",
         })
@@ -425,6 +423,7 @@ impl FastjsonParser<'_> {
     fn string(&mut self) -> Result<String, JsonError> {
         let quote = self.text[self.position];
         self.position += 1;
+
         let start = self.position;
         let mut escaped = false;
         loop {
@@ -438,9 +437,31 @@ impl FastjsonParser<'_> {
                 None => return Err(self.error("the end of a string")),
             }
         }
+
         let raw = super::text::EscapedHeaderText::new(&self.text[start..self.position], escaped);
         self.position += 1;
         Ok(raw.to_cow().into_owned())
+    }
+}
+
+/// Parses a number, which may have the suffix of a Java type, as in `12L` and `1.5D`.
+fn parse_number(text: &str) -> Option<Number> {
+    if let Ok(signed) = text.parse::<i64>() {
+        return Some(Number::from(signed));
+    }
+    if let Ok(unsigned) = text.parse::<u64>() {
+        return Some(Number::from(unsigned));
+    }
+
+    let is_numeric =
+        text.starts_with(|first: char| first.is_ascii_digit() || first == '-' || first == '.');
+    if !is_numeric {
+        return None;
+    }
+    let digits = text.trim_end_matches(['L', 'D', 'F', 'S', 'B']);
+    match digits.parse::<i64>() {
+        Ok(integer) => Some(Number::from(integer)),
+        Err(_) => digits.parse().ok().and_then(Number::from_f64),
     }
 }
 

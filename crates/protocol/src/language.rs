@@ -1,5 +1,5 @@
-//! The programming language of the other program: a name in JSON headers, and a byte in binary
-//! ones.
+//! The programming language of a peer, which is a name in JSON headers and a byte in binary
+//! headers.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The protocol as functions over data, without sockets, clocks and tasks.
+//! The RocketMQ remoting protocol as pure functions over data, without sockets, clocks or tasks.
 //!
 //! ```
 //! use protocol::{RemotingCommand, request_code};
@@ -46,35 +46,37 @@ pub use header_view::{ExtFieldsIter, RemotingHeaderView, send};
 pub use language::LanguageCode;
 pub use text::EscapedHeaderText;
 
-/// The number of the version V4_9_8, which is sent in every frame. Clients use it to find out which
+/// The version number of V4_9_8, which is sent in every frame. Clients use it to find out which
 /// features a broker supports, so it describes the supported features and not our own release.
 pub const VERSION: i32 = 409;
 
-/// The number of a release such as `5.3.3`; `None` for those without a number of their own.
+/// Returns the version number of a release such as `5.3.3`, or `None` if the release has no number.
 pub fn version_number(release: &str) -> Option<i32> {
     const V4_0_0: i32 = 213;
     let mut parts = release.split(['.', '-']).map(str::parse::<u8>);
-    let mut digit = || parts.next()?.ok().filter(|part| *part < 10).map(i32::from);
-    let release = digit()? * 100 + digit()? * 10 + digit()?;
+    let mut next_digit = || parts.next()?.ok().filter(|part| *part < 10).map(i32::from);
+    let digits = next_digit()? * 100 + next_digit()? * 10 + next_digit()?;
     (400..600)
-        .contains(&release)
-        .then(|| (release - 400) * 2 + V4_0_0)
+        .contains(&digits)
+        .then(|| (digits - 400) * 2 + V4_0_0)
 }
 
-/// Upstream's `MQVersion.getVersionDesc`. Since 4.0 every release has two numbers: for the snapshot
-/// and for the release.
+/// Returns the name of a version number, like upstream's `MQVersion.getVersionDesc`. Since 4.0,
+/// every release has two numbers: one for its snapshot and one for the final release.
 pub fn version_name(version: i32) -> String {
     const V4_0_0_SNAPSHOT: i32 = 212;
     const LAST: i32 = 611;
+
     if version < V4_0_0_SNAPSHOT {
         return "V3".to_owned();
     }
     if version > LAST {
         return "HIGHER_VERSION".to_owned();
     }
+
     let release = (version - V4_0_0_SNAPSHOT) / 2 + 400;
-    let final_one = version % 2 == 1;
-    let suffix = if final_one { "" } else { "_SNAPSHOT" };
+    let is_final = version % 2 == 1;
+    let suffix = if is_final { "" } else { "_SNAPSHOT" };
     let major = release / 100;
     let minor = release / 10 % 10;
     let patch = release % 10;

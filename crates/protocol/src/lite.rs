@@ -1,5 +1,5 @@
-//! Lite topics: small ordered channels below a parent topic. Their names, the attributes of parents
-//! and groups, and the changes of subscriptions.
+//! Lite topics, which are small ordered channels within a parent topic. This module defines their
+//! names, the attributes of parent topics and consumer groups, and subscription changes.
 //!
 //! ```
 //! use protocol::lite::{parse_queue_name, queue_name};
@@ -17,40 +17,44 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::find_property;
 
-/// The property of a message with the name of its lite topic.
+/// The message property that holds the name of the message's lite topic.
 pub const LITE_TOPIC_PROPERTY: &str = "__LITE_TOPIC";
-/// The property with the light queues of a message.
+/// The message property that lists the light queues of the message, separated by commas.
 pub const QUEUES_PROPERTY: &str = "INNER_MULTI_DISPATCH";
-/// The property with its offsets in them.
+/// The message property that lists the message's offset in each queue of [`QUEUES_PROPERTY`].
 pub const QUEUE_OFFSETS_PROPERTY: &str = "INNER_MULTI_QUEUE_OFFSET";
-/// Begin of the names of the light queues that belong to lite topics.
+/// The name prefix of the light queues that belong to lite topics.
 pub const QUEUE_PREFIX: &str = "%LMQ%$";
 
 /// The `message.type` of a parent topic.
 pub const MESSAGE_TYPE: &str = "LITE";
-/// Attribute of a parent: minutes without a new message after which a lite topic is removed; -1 for
-/// never.
+/// Parent topic attribute: the minutes without a new message after which a lite topic is removed,
+/// or -1 for never.
 pub const EXPIRATION: &str = "lite.topic.expiration";
 /// Highest value of [`EXPIRATION`]: 30 days.
 pub const MAX_EXPIRATION_MINUTES: i64 = 30 * 24 * 60;
 
-/// Attribute of a group: the parent whose lite topics it consumes.
+/// Group attribute: the parent topic whose lite topics the group consumes.
 pub const BIND_TOPIC: &str = "lite.bind.topic";
-/// Attribute of a group: [`SHARED`] or [`EXCLUSIVE`].
+/// Group attribute: the subscription model, [`SHARED`] or [`EXCLUSIVE`].
 pub const SUB_MODEL: &str = "lite.sub.model";
-/// Several clients of the group may subscribe to a lite topic.
+/// The [`SUB_MODEL`] in which several clients of a group may subscribe to the same lite topic.
 pub const SHARED: &str = "Shared";
-/// The newest subscriber of a lite topic replaces the others of its group.
+/// The [`SUB_MODEL`] in which the newest subscriber of a lite topic replaces the others of its
+/// group.
 pub const EXCLUSIVE: &str = "Exclusive";
-/// Attribute of a group: most subscriptions of one client; -1 for no limit.
+/// Group attribute: the maximum number of subscriptions per client, or -1 for no limit.
 pub const CLIENT_QUOTA: &str = "lite.sub.client.quota";
-/// Attribute of a group that limits a queue of events in upstream's broker.
+/// Group attribute that limits an event queue in upstream's broker.
 pub const CLIENT_MAX_EVENT_COUNT: &str = "lite.sub.client.max.event.cnt";
-/// Attribute of a group: a lite topic begins again when a subscriber replaces another.
+/// Group attribute: whether the offset in a lite topic is reset to the start when one subscriber
+/// replaces another.
 pub const RESET_OFFSET_EXCLUSIVE: &str = "lite.sub.reset.offset.exclusive";
-/// Attribute of a group: a lite topic begins again when a client unsubscribes from it.
+/// Group attribute: whether the offset in a lite topic is reset to the start when a client
+/// unsubscribes.
 pub const RESET_OFFSET_UNSUBSCRIBE: &str = "lite.sub.reset.offset.unsubscribe";
-/// Attribute of a group, with any value: it gets all lite topics without subscriptions.
+/// Group attribute: if it has any value, the group consumes all lite topics without subscribing to
+/// them.
 pub const WILDCARD: &str = "lite.sub.wildcard";
 /// Default of [`CLIENT_QUOTA`].
 pub const DEFAULT_CLIENT_QUOTA: usize = 2_000;
@@ -66,24 +70,26 @@ pub fn parse_queue_name(queue: &str) -> Option<(&str, &str)> {
     (!parent.is_empty() && !name.is_empty()).then_some((parent, name))
 }
 
-/// The lite topic of a stored message with these properties, and its offset there.
+/// Returns the lite topic of a stored message and its offset in that topic, from the message's
+/// properties.
 pub fn position(properties: &[u8]) -> Option<(&str, i64)> {
     let text = |name| std::str::from_utf8(find_property(properties, name)?).ok();
     let (_, lite_topic) = parse_queue_name(text(QUEUES_PROPERTY)?)?;
     Some((lite_topic, text(QUEUE_OFFSETS_PROPERTY)?.parse().ok()?))
 }
 
-/// The offset in this light queue of a stored message with these properties.
+/// Returns the offset of a stored message in the light queue `queue`, from the message's
+/// properties.
 pub fn offset_in_light_queue(properties: &[u8], queue: &str) -> Option<i64> {
-    let list = |name| {
-        Some(
-            std::str::from_utf8(find_property(properties, name)?)
-                .ok()?
-                .split(','),
-        )
+    let split_property = |name| {
+        let value = find_property(properties, name)?;
+        Some(std::str::from_utf8(value).ok()?.split(','))
     };
-    let mut entries = list(QUEUES_PROPERTY)?.zip(list(QUEUE_OFFSETS_PROPERTY)?);
-    entries.find(|(name, _)| *name == queue)?.1.parse().ok()
+    let queues = split_property(QUEUES_PROPERTY)?;
+    let offsets = split_property(QUEUE_OFFSETS_PROPERTY)?;
+
+    let (_, offset) = queues.zip(offsets).find(|(name, _)| *name == queue)?;
+    offset.parse().ok()
 }
 
 /// The name of a lite topic is not valid.
@@ -114,7 +120,8 @@ pub fn is_parent(attributes: &BTreeMap<String, String>) -> bool {
     kind.is_some_and(|kind| kind == MESSAGE_TYPE)
 }
 
-/// [`EXPIRATION`] among the attributes of a parent; `None` if its lite topics never expire.
+/// Reads [`EXPIRATION`] from the attributes of a parent topic. Returns `None` if its lite topics
+/// never expire.
 pub fn expiration(attributes: &BTreeMap<String, String>) -> Option<Duration> {
     let minutes: u32 = attributes.get(EXPIRATION)?.parse().ok()?;
     (minutes > 0).then(|| Duration::from_mins(minutes.into()))
@@ -144,6 +151,7 @@ impl<'a> LiteConsumerGroupAttributes<'a> {
         let is_true = |name: &str| get(name).is_some_and(|text| text.eq_ignore_ascii_case("true"));
         let parent_topic = get(BIND_TOPIC).filter(|parent| !parent.is_empty())?;
         let quota = get(CLIENT_QUOTA).and_then(|quota| quota.parse::<i64>().ok());
+
         Some(Self {
             parent_topic,
             is_exclusive: get(SUB_MODEL) == Some(EXCLUSIVE),
@@ -169,17 +177,17 @@ pub struct LiteSubscriptionCtlRequestBody {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LiteSubscriptionChange {
-    /// What happens to the lite topics.
+    /// Whether the lite topics are subscribed to or unsubscribed from.
     pub action: LiteSubscriptionAction,
     /// The client, which need not be the sender of the request.
     pub client_id: String,
-    /// Its consumer group.
+    /// The client's consumer group.
     pub group: String,
-    /// The parent.
+    /// The parent topic.
     pub topic: String,
     /// Names of lite topics.
     pub lite_topic_set: BTreeSet<String>,
-    /// Where the group goes on, with [`LiteSubscriptionAction::PartialAdd`].
+    /// Where the group resumes consuming. Used with [`LiteSubscriptionAction::PartialAdd`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offset_option: Option<LiteOffsetOption>,
 }
@@ -191,15 +199,15 @@ pub enum LiteSubscriptionAction {
     /// Subscribes to the lite topics.
     #[default]
     PartialAdd,
-    /// Unsubscribes from them.
+    /// Unsubscribes from the lite topics.
     PartialRemove,
     /// Replaces the client's subscriptions. Clients repeat this every 30 s.
     CompleteAdd,
-    /// Forgets the client.
+    /// Removes the client with all of its subscriptions.
     CompleteRemove,
 }
 
-/// Where a group goes on in a lite topic (upstream `OffsetOption`).
+/// Where a group resumes consuming a lite topic (upstream `OffsetOption`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiteOffsetOption {
     /// The meaning of `value`.
@@ -215,7 +223,7 @@ impl LiteOffsetOption {
     pub const POLICY_LAST: i64 = 0;
     /// The policy that begins at the first stored message.
     pub const POLICY_MIN: i64 = 1;
-    /// The policy that begins behind the last message.
+    /// The policy that begins after the last message.
     pub const POLICY_MAX: i64 = 2;
 }
 
@@ -227,7 +235,7 @@ pub enum LiteOffsetKind {
     Policy,
     /// An offset in the lite topic.
     Offset,
-    /// A number of messages before its end.
+    /// A number of messages before the end of the lite topic.
     TailN,
     /// A time in milliseconds since the epoch.
     Timestamp,

@@ -1,5 +1,5 @@
-//! Messages as bytes: the record that is stored in the CommitLog and also sent in responses to
-//! pulls, the properties, message ids, hashes, and the body of a batch.
+//! The binary encoding of messages: records (as stored in the CommitLog and sent in pull
+//! responses), properties, message ids, hashes and batch bodies.
 //!
 //! The functions borrow the bytes and check every length.
 
@@ -67,7 +67,7 @@ pub mod property {
     pub const KEYS: &str = "KEYS";
     /// The tag that subscriptions filter by.
     pub const TAGS: &str = "TAGS";
-    /// `false` if the send need not wait for flush and replication.
+    /// `false` if the broker may respond without waiting for the flush and for replication.
     pub const WAIT: &str = "WAIT";
     /// Delay level, from 1; 0 means no delay.
     pub const DELAY: &str = "DELAY";
@@ -216,14 +216,14 @@ impl<'a> BigEndianSliceReader<'a> {
         Ok(value)
     }
 
-    fn host(&mut self, v6: bool) -> Result<SocketAddr, DecodeError> {
-        let ip = if v6 {
+    fn host(&mut self, is_ipv6: bool) -> Result<SocketAddr, DecodeError> {
+        let ip = if is_ipv6 {
             IpAddr::V6(Ipv6Addr::from(self.array::<16>()?))
         } else {
             IpAddr::V4(Ipv4Addr::from(self.array::<4>()?))
         };
-        // The port has four bytes, but real ports fit into two. Others are truncated like a cast in
-        // Java.
+        // The port field has four bytes, but real ports fit into two. Larger values are truncated,
+        // as by a cast in Java.
         Ok(SocketAddr::new(ip, self.i32()? as u16))
     }
 }
@@ -243,6 +243,7 @@ impl<'a> MessageRecordView<'a> {
         if magic != MAGIC_V1 && magic != MAGIC_V2 {
             return Err(DecodeError::Magic(magic));
         }
+
         let body_crc = fields.i32()?;
         let queue_id = fields.i32()?;
         let flag = fields.i32()?;
@@ -255,6 +256,8 @@ impl<'a> MessageRecordView<'a> {
         let store_host = fields.host(sys_flag & sys_flag::STORE_HOST_V6 != 0)?;
         let reconsume_times = fields.i32()?;
         let prepared_transaction_offset = fields.i64()?;
+
+        // The variable-length fields must fill the rest of the record exactly.
         let body_length = usize::try_from(fields.i32()?).ok();
         let body = fields.bytes(body_length)?;
         let topic_length = if magic == MAGIC_V1 {
@@ -268,6 +271,7 @@ impl<'a> MessageRecordView<'a> {
         if !fields.0.is_empty() {
             return Err(DecodeError::RecordSize(size));
         }
+
         Ok(Self {
             magic,
             body_crc,
@@ -313,7 +317,7 @@ impl<'a> MessageRecordView<'a> {
     }
 }
 
-/// The records in a response to a pull. Ends after the first malformed one.
+/// Iterates over the records in a pull response. Stops after the first malformed record.
 pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<MessageRecordView<'_>, DecodeError>> {
     let mut rest = bytes;
     std::iter::from_fn(move || {
@@ -329,8 +333,8 @@ pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<MessageRecordView<'_
     })
 }
 
-/// The content of a record to encode. The length of hosts in `sys_flag`, the sizes and the CRC are
-/// computed.
+/// The content of a record to encode. The encoder computes the sizes, the CRC and the IPv6 bits of
+/// `sys_flag`.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageRecord<'a> {
     /// Index of the queue within its topic on one broker, from 0.
@@ -432,7 +436,8 @@ impl MessageRecord<'_> {
         }
         let size = i32::try_from(self.encoded_len())
             .map_err(|_| MessageRecordEncodeError::Body(self.body.len()))?;
-        let long_topic = self.topic.len() > MAX_V1_TOPIC;
+
+        let has_long_topic = self.topic.len() > MAX_V1_TOPIC;
         let mut flags = self.sys_flag & !(sys_flag::BORN_HOST_V6 | sys_flag::STORE_HOST_V6);
         if self.born_host.is_ipv6() {
             flags |= sys_flag::BORN_HOST_V6;
@@ -440,9 +445,10 @@ impl MessageRecord<'_> {
         if self.store_host.is_ipv6() {
             flags |= sys_flag::STORE_HOST_V6;
         }
+
         out.reserve(size as usize);
         out.extend_from_slice(&size.to_be_bytes());
-        let magic = if long_topic { MAGIC_V2 } else { MAGIC_V1 };
+        let magic = if has_long_topic { MAGIC_V2 } else { MAGIC_V1 };
         out.extend_from_slice(&magic.to_be_bytes());
         out.extend_from_slice(&body_crc(self.body).to_be_bytes());
         out.extend_from_slice(&self.queue_id.to_be_bytes());
@@ -456,9 +462,10 @@ impl MessageRecord<'_> {
         put_host(out, self.store_host);
         out.extend_from_slice(&self.reconsume_times.to_be_bytes());
         out.extend_from_slice(&self.prepared_transaction_offset.to_be_bytes());
+
         out.extend_from_slice(&(self.body.len() as i32).to_be_bytes());
         out.extend_from_slice(self.body);
-        if long_topic {
+        if has_long_topic {
             out.extend_from_slice(&(self.topic.len() as u16).to_be_bytes());
         } else {
             out.push(self.topic.len() as u8);
@@ -466,6 +473,7 @@ impl MessageRecord<'_> {
         out.extend_from_slice(self.topic);
         out.extend_from_slice(&(self.properties.len() as u16).to_be_bytes());
         out.extend_from_slice(self.properties);
+
         Ok(())
     }
 }
@@ -488,83 +496,94 @@ pub const NAME_VALUE_SEPARATOR: u8 = 1;
 /// Ends a property. The last property may lack it.
 pub const PROPERTY_SEPARATOR: u8 = 2;
 
-/// The position of the next separator of either kind from `at` on, or the end. Properties are
-/// short, so this loop is faster than a call of a search function.
+/// Returns the position of the first separator of either kind at or after `position`, or the length
+/// of `text` if there is none. Properties are short, so this loop is faster than calling a search
+/// function.
 #[inline]
-pub fn next_separator(text: &[u8], mut at: usize) -> usize {
+pub fn next_separator(text: &[u8], mut position: usize) -> usize {
     const LOW: u64 = u64::from_ne_bytes([0x01; 8]);
     const HIGH: u64 = u64::from_ne_bytes([0x80; 8]);
-    while let Some(chunk) = text.get(at..).and_then(<[u8]>::first_chunk) {
+
+    // Scan eight bytes at a time.
+    while let Some(chunk) = text.get(position..).and_then(<[u8]>::first_chunk) {
         let word = u64::from_le_bytes(*chunk);
         // Marks bytes below 3. Only the lowest mark is reliable.
         let marks = word.wrapping_sub(3 * LOW) & !word & HIGH;
         if marks == 0 {
-            at += 8;
+            position += 8;
             continue;
         }
-        at += (marks.trailing_zeros() / 8) as usize;
-        if text[at] != 0 {
-            return at;
+
+        // The marked byte is either a separator or a zero byte, which is skipped.
+        position += (marks.trailing_zeros() / 8) as usize;
+        if text[position] != 0 {
+            return position;
         }
-        at += 1;
+        position += 1;
     }
-    let rest = text.get(at..).unwrap_or_default();
-    let separates = |byte: &u8| matches!(*byte, NAME_VALUE_SEPARATOR | PROPERTY_SEPARATOR);
+
+    // Fewer than eight bytes remain.
+    let rest = text.get(position..).unwrap_or_default();
+    let is_separator = |byte: &u8| matches!(*byte, NAME_VALUE_SEPARATOR | PROPERTY_SEPARATOR);
     rest.iter()
-        .position(separates)
-        .map_or(text.len(), |found| at + found)
+        .position(is_separator)
+        .map_or(text.len(), |index| position + index)
 }
 
-/// The properties of a text in their order. Like upstream, it leaves out entries without a
-/// separator or with an empty value.
+/// Iterates over the names and values of encoded properties, in order. Like upstream, it skips
+/// entries without a separator or with an empty value.
 pub fn properties(text: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     text.split(|&byte| byte == PROPERTY_SEPARATOR)
         .filter_map(|entry| {
-            let at = memchr::memchr(NAME_VALUE_SEPARATOR, entry)?;
-            let value = &entry[at + 1..];
-            (!value.is_empty()).then_some((&entry[..at], value))
+            let separator_index = memchr::memchr(NAME_VALUE_SEPARATOR, entry)?;
+            let value = &entry[separator_index + 1..];
+            (!value.is_empty()).then_some((&entry[..separator_index], value))
         })
 }
 
 /// The value of a property; the last one if there are several, as in a Java map.
 pub fn find_property<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
     properties(text)
-        .filter(|(found, _)| *found == name.as_bytes())
+        .filter(|(entry_name, _)| *entry_name == name.as_bytes())
         .last()
         .map(|(_, value)| value)
 }
 
-/// Searches many texts for one property.
+/// A precompiled search for one property in the properties of many messages.
 #[derive(Debug)]
 pub struct MessagePropertyFinder(memchr::memmem::Finder<'static>);
 
 impl MessagePropertyFinder {
-    /// `name` has no separators.
+    /// Creates a finder for the property `name`, which must not contain separators.
     pub fn new(name: &str) -> Self {
         let entry = [name.as_bytes(), &[NAME_VALUE_SEPARATOR]].concat();
         Self(memchr::memmem::Finder::new(&entry).into_owned())
     }
 
-    /// The same as [`find_property`], in fewer steps.
+    /// Returns the same as [`find_property`], but faster.
     pub fn find<'a>(&self, text: &'a [u8]) -> Option<&'a [u8]> {
-        let mut found = None;
+        let mut last_value = None;
         let mut rest = text;
-        while let Some(at) = self.0.find(rest) {
-            let before = text.len() - rest.len() + at;
-            rest = &rest[at + self.0.needle().len()..];
-            // Else it is the end of a longer name, or a part of a value.
-            if before == 0 || text[before - 1] == PROPERTY_SEPARATOR {
+        while let Some(index) = self.0.find(rest) {
+            let match_start = text.len() - rest.len() + index;
+            rest = &rest[index + self.0.needle().len()..];
+
+            // A match elsewhere is the end of a longer name, or a part of a value.
+            let starts_entry = match_start == 0 || text[match_start - 1] == PROPERTY_SEPARATOR;
+            if starts_entry {
                 let end = memchr::memchr(PROPERTY_SEPARATOR, rest).unwrap_or(rest.len());
-                let (value, others) = rest.split_at(end);
-                rest = others;
-                found = Some(value).filter(|value| !value.is_empty()).or(found);
+                let (value, after_value) = rest.split_at(end);
+                rest = after_value;
+                if !value.is_empty() {
+                    last_value = Some(value);
+                }
             }
         }
-        found
+        last_value
     }
 }
 
-/// Appends a property. If the entry before has no separator at its end, it gets one. A property
+/// Appends a property, first terminating the previous entry if it lacks its separator. A property
 /// with an empty value is not written, because readers would ignore it.
 pub fn push_property(text: &mut Vec<u8>, name: &str, value: &[u8]) {
     if value.is_empty() {
@@ -584,7 +603,8 @@ pub fn remove_property(text: &mut Vec<u8>, name: &str) {
     if find_property(text, name).is_none() {
         return;
     }
-    let kept: Vec<u8> = text
+
+    let other_entries: Vec<u8> = text
         .split(|&byte| byte == PROPERTY_SEPARATOR)
         .filter(|entry| {
             !entry.is_empty()
@@ -592,7 +612,7 @@ pub fn remove_property(text: &mut Vec<u8>, name: &str) {
         })
         .flat_map(|entry| entry.iter().copied().chain([PROPERTY_SEPARATOR]))
         .collect();
-    *text = kept;
+    *text = other_entries;
 }
 
 /// Sets a property; replaces it if it exists.
@@ -637,40 +657,43 @@ impl MessageId {
     /// Writes the text form without allocating memory: 32 or 56 upper-case hexadecimal digits.
     pub fn format(self, buffer: &mut MessageIdBuffer) -> &str {
         const HEX: &[u8; 16] = b"0123456789ABCDEF";
-        let mut used = 0;
-        let mut put = |bytes: &[u8]| {
+        let mut length = 0;
+        let mut put_hex = |bytes: &[u8]| {
             for byte in bytes {
-                buffer[used] = HEX[usize::from(byte >> 4)];
-                buffer[used + 1] = HEX[usize::from(byte & 15)];
-                used += 2;
+                buffer[length] = HEX[usize::from(byte >> 4)];
+                buffer[length + 1] = HEX[usize::from(byte & 15)];
+                length += 2;
             }
         };
+
         match self.host.ip() {
-            IpAddr::V4(ip) => put(&ip.octets()),
-            IpAddr::V6(ip) => put(&ip.octets()),
+            IpAddr::V4(ip) => put_hex(&ip.octets()),
+            IpAddr::V6(ip) => put_hex(&ip.octets()),
         }
-        put(&i32::from(self.host.port()).to_be_bytes());
-        put(&self.phy_offset.to_be_bytes());
-        std::str::from_utf8(&buffer[..used]).unwrap_or_default()
+        put_hex(&i32::from(self.host.port()).to_be_bytes());
+        put_hex(&self.phy_offset.to_be_bytes());
+        std::str::from_utf8(&buffer[..length]).unwrap_or_default()
     }
 
     /// Parses the text form, in any letter case.
     pub fn parse(text: &str) -> Option<Self> {
         let digits = text.as_bytes();
         let mut bytes = [0; 28];
-        let used = match digits.len() {
+        let length = match digits.len() {
             32 => 16,
             56 => 28,
             _ => return None,
         };
+
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
             let high = (pair[0] as char).to_digit(16)?;
             let low = (pair[1] as char).to_digit(16)?;
             *byte = (high << 4 | low) as u8;
         }
-        let mut fields = BigEndianSliceReader(&bytes[..used]);
+
+        let mut fields = BigEndianSliceReader(&bytes[..length]);
         Some(Self {
-            host: fields.host(used == 28).ok()?,
+            host: fields.host(length == 28).ok()?,
             phy_offset: fields.i64().ok()?,
         })
     }
@@ -693,9 +716,9 @@ pub struct BatchMessage<'a> {
     pub properties: &'a [u8],
 }
 
-/// The messages in the body of a batch (request 320). Ends after the first malformed one. Like
-/// upstream, it ignores the total size of an entry, which some clients write wrongly, and uses the
-/// sizes inside.
+/// Iterates over the messages in a batch body (request 320). Stops after the first malformed
+/// message. Like upstream, it ignores the total size of an entry, which some clients write wrongly,
+/// and relies on the lengths of the body and the properties.
 pub fn batch_messages(body: &[u8]) -> impl Iterator<Item = Result<BatchMessage<'_>, DecodeError>> {
     let mut fields = BigEndianSliceReader(body);
     std::iter::from_fn(move || {
@@ -744,6 +767,7 @@ pub fn push_batch_message(
     }
     let size = i32::try_from(22 + message.body.len() + message.properties.len())
         .map_err(|_| MessageRecordEncodeError::Body(message.body.len()))?;
+
     out.extend_from_slice(&size.to_be_bytes());
     out.extend_from_slice(&[0; 8]);
     out.extend_from_slice(&message.flag.to_be_bytes());

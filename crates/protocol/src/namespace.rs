@@ -28,20 +28,21 @@ use crate::message::{NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR, property};
 pub const NAMESPACE_FIELD: &str = "ns";
 /// Longest namespace. It also counts towards the length of each qualified name.
 pub const MAX_NAMESPACE_BYTES: usize = 64;
-/// Most names in one request, because each of them grows by the namespace.
+/// The maximum number of names in one request. It is limited because qualifying makes each name
+/// longer.
 pub const MAX_NAMES_PER_REQUEST: usize = 65_536;
-/// What follows the name of a cluster in the name of its topic for replies.
+/// The suffix that turns a cluster name into the name of its reply topic.
 pub const REPLY_TOPIC_SUFFIX: &str = "_REPLY_TOPIC";
 
 const SEPARATOR: &str = "%";
-/// What stays in front of the namespace.
+/// The prefixes that stay in front of the namespace in a qualified name.
 const KIND_PREFIXES: [&str; 4] = [
     RETRY_GROUP_TOPIC_PREFIX,
     DLQ_GROUP_TOPIC_PREFIX,
     lite::QUEUE_PREFIX,
     "%LMQ%",
 ];
-/// Between the group and the topic in the name of a retry topic for pops.
+/// The separators between the group and the topic in the name of a POP retry topic.
 const POP_RETRY_SEPARATORS: [&str; 2] = ["_", "+"];
 const SYSTEM_PREFIXES: [&str; 3] = ["rmq_sys_", "RMQ_SYS_", "CID_RMQ_SYS_"];
 const SYSTEM_TOPICS: [&str; 6] = [
@@ -56,16 +57,17 @@ const SYSTEM_TOPICS: [&str; 6] = [
 /// Why a request cannot be served in its namespace, as a remark for the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NamespaceError {
-    /// The namespace is too long or has another character.
+    /// The namespace is empty, too long or contains an invalid character.
     #[error("a namespace must have 1 to {MAX_NAMESPACE_BYTES} letters, digits, - and _")]
     InvalidName,
-    /// Its names would be those of system topics or system groups.
+    /// The namespace has this reserved prefix, so its qualified names would look like system topics
+    /// or groups.
     #[error("a namespace may not begin with {0}")]
     Reserved(&'static str),
     /// The request exceeds [`MAX_NAMES_PER_REQUEST`].
     #[error("a request with a namespace may name {MAX_NAMES_PER_REQUEST} topics and groups")]
     TooManyNames,
-    /// The names in the body cannot be found.
+    /// The request body cannot be parsed, so its names cannot be qualified.
     #[error("the body of the request cannot be read: {0}")]
     Body(String),
 }
@@ -91,7 +93,8 @@ fn system_prefix(name: &str) -> Option<&'static str> {
         .find(|prefix| name.starts_with(prefix))
 }
 
-/// Splits a name at the place of its namespace.
+/// Splits a name into its leading [`KIND_PREFIXES`] and the rest. The namespace belongs between the
+/// two.
 fn split_prefixes(name: &str) -> (&str, &str) {
     let mut rest = name;
     while let Some(after) = KIND_PREFIXES
@@ -104,6 +107,8 @@ fn split_prefixes(name: &str) -> (&str, &str) {
 }
 
 impl Namespace {
+    /// Validates the name of a namespace.
+    ///
     /// # Errors
     ///
     /// If the name is empty, too long or reserved, or has other characters than letters, digits,
@@ -124,8 +129,9 @@ impl Namespace {
         &self.0
     }
 
-    /// The qualified name of a consumer group or a producer group. A name that looks qualified gets
-    /// the namespace too, so that no name leads out of it. A blank name stays blank.
+    /// Returns the qualified name of a consumer group or a producer group. A name that already
+    /// looks qualified is qualified again, so that a client cannot escape its namespace. A blank
+    /// name stays blank.
     pub fn qualify_group(&self, name: &str) -> String {
         if name.trim().is_empty() {
             return name.to_owned();
@@ -134,17 +140,18 @@ impl Namespace {
         [prefixes, &self.0, SEPARATOR, rest].concat()
     }
 
-    /// The qualified name of a topic. `group` is the unqualified consumer group of the request: only
-    /// that tells where the group ends in `%RETRY%group_topic`.
+    /// Returns the qualified name of a topic. `group` is the unqualified consumer group of the
+    /// request, which is needed to find where the group ends in `%RETRY%group_topic`.
     pub fn qualify_topic(&self, topic: &str, group: Option<&str>) -> String {
         let group_len = topic
             .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
             .and_then(|name| {
-                let is_own = |own: &&str| {
-                    name.strip_prefix(own)
+                let is_name_prefix = |candidate: &&str| {
+                    name.strip_prefix(candidate)
                         .is_some_and(|rest| rest.starts_with('_'))
                 };
-                name.find('+').or(group.filter(is_own).map(str::len))
+                name.find('+')
+                    .or(group.filter(is_name_prefix).map(str::len))
             });
         match group_len {
             Some(len) => self.qualify_pop_retry_topic(topic, RETRY_GROUP_TOPIC_PREFIX.len() + len),
@@ -152,12 +159,13 @@ impl Namespace {
         }
     }
 
-    /// What a topic may stand for in a request that names no group, the most likely first.
+    /// Returns the qualified names that `topic` may stand for in a request that names no group, the
+    /// most likely first.
     pub fn topic_candidates<'a>(&'a self, topic: &'a str) -> impl Iterator<Item = String> + 'a {
         let is_retry = topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) && topic.len() <= u8::MAX.into();
         let separators = topic.match_indices('_').take_while(move |_| is_retry);
         std::iter::once(self.qualify_topic(topic, None))
-            .chain(separators.map(move |(at, _)| self.qualify_pop_retry_topic(topic, at)))
+            .chain(separators.map(move |(index, _)| self.qualify_pop_retry_topic(topic, index)))
     }
 
     fn qualify_plain_topic(&self, topic: &str) -> String {
@@ -168,32 +176,37 @@ impl Namespace {
         }
     }
 
-    fn qualify_pop_retry_topic(&self, topic: &str, separator_at: usize) -> String {
-        let (retry, popped) = topic.split_at(separator_at + 1);
-        self.qualify_group(retry) + &self.qualify_plain_topic(popped)
+    fn qualify_pop_retry_topic(&self, topic: &str, separator_index: usize) -> String {
+        let (group_part, popped_topic) = topic.split_at(separator_index + 1);
+        self.qualify_group(group_part) + &self.qualify_plain_topic(popped_topic)
     }
 
     /// The client's name for a qualified topic or group. Other names do not change.
     pub fn strip<'a>(&self, name: &'a str) -> Cow<'a, str> {
-        let Some((prefixes, rest)) = self.split_own(name) else {
+        let Some((prefixes, rest)) = self.split_at_namespace(name) else {
             return name.into();
         };
         if prefixes.is_empty() {
             return rest.into();
         }
+
+        // The name of a POP retry topic contains the namespace twice: before the group and before
+        // the topic.
         if prefixes.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
             for separator in POP_RETRY_SEPARATORS {
                 let marker = [separator, &self.0, SEPARATOR].concat();
-                if let Some((group, popped)) = rest.split_once(&marker) {
-                    return [prefixes, group, separator, popped].concat().into();
+                if let Some((group, popped_topic)) = rest.split_once(&marker) {
+                    return [prefixes, group, separator, popped_topic].concat().into();
                 }
             }
         }
+
         [prefixes, rest].concat().into()
     }
 
-    /// What stands before and after this namespace in a name that has it.
-    fn split_own<'a>(&self, name: &'a str) -> Option<(&'a str, &'a str)> {
+    /// Returns the parts of `name` before and after this namespace, or `None` if the name is not in
+    /// this namespace.
+    fn split_at_namespace<'a>(&self, name: &'a str) -> Option<(&'a str, &'a str)> {
         let (prefixes, rest) = split_prefixes(name);
         let rest = rest.strip_prefix(&*self.0)?.strip_prefix(SEPARATOR)?;
         Some((prefixes, rest))
@@ -208,30 +221,39 @@ fn rename_in_properties<E>(
 ) -> Result<(), E> {
     for entry in properties.split_inclusive(|byte| *byte == PROPERTY_SEPARATOR) {
         let text = entry.strip_suffix(&[PROPERTY_SEPARATOR]).unwrap_or(entry);
-        let named = std::str::from_utf8(text).ok().and_then(|text| {
-            let (key, names) = text.split_once(char::from(NAME_VALUE_SEPARATOR))?;
-            let kind = match key {
-                property::PGROUP => NameKind::Group,
-                property::RETRY_TOPIC
-                | property::REAL_TOPIC
-                | property::DLQ_ORIGIN_TOPIC
-                | lite::QUEUES_PROPERTY => NameKind::Topic,
-                _ => return None,
-            };
-            Some((kind, names))
-        });
-        let Some((kind, names)) = named else {
+        let Some((kind, names)) = names_in_property(text) else {
             out.extend_from_slice(entry);
             continue;
         };
+
+        // Keep the key and the trailing separator, and rename the comma-separated names between
+        // them.
         out.extend_from_slice(&text[..text.len() - names.len()]);
         for (index, name) in names.split(',').enumerate() {
-            out.extend((index > 0).then_some(b','));
+            if index > 0 {
+                out.push(b',');
+            }
             out.extend_from_slice(rename(kind, name)?.as_bytes());
         }
         out.extend_from_slice(&entry[text.len()..]);
     }
     Ok(())
+}
+
+/// Returns the kind and the value of a property entry, if the property names topics or groups.
+#[inline]
+fn names_in_property(entry: &[u8]) -> Option<(NameKind, &str)> {
+    let text = std::str::from_utf8(entry).ok()?;
+    let (key, names) = text.split_once(char::from(NAME_VALUE_SEPARATOR))?;
+    let kind = match key {
+        property::PGROUP => NameKind::Group,
+        property::RETRY_TOPIC
+        | property::REAL_TOPIC
+        | property::DLQ_ORIGIN_TOPIC
+        | lite::QUEUES_PROPERTY => NameKind::Topic,
+        _ => return None,
+    };
+    Some((kind, names))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The queue of a message group or a lite topic, among the write queues of all broker groups.
+//! Maps a message group or a lite topic to one of the write queues of all broker groups.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,12 +9,12 @@ use crate::constants::{ORDER_PLACEMENT, PLACEMENT_CLUSTER};
 use crate::lite;
 use crate::message::java_string_hash;
 
-/// The attribute of a topic with its [`OrderTopicQueueCounts`]. Brokers write it.
+/// The topic attribute in which brokers store the topic's [`OrderTopicQueueCounts`].
 pub const ORDER_QUEUES: &str = "order.queues";
 
-/// The index of a key's queue among this many (Guava `Hashing.consistentHash` over Java's hash). It
-/// must never change, or the order of a key's messages would be lost.
-pub fn queue_of_key(key: &str, queues: i32) -> i32 {
+/// Maps a key to a queue index below `queue_count` (Guava's `Hashing.consistentHash` over Java's
+/// string hash). The mapping must never change, or the order of a key's messages would be lost.
+pub fn queue_of_key(key: &str, queue_count: i32) -> i32 {
     let mut state = i64::from(java_string_hash(key)).cast_unsigned();
     let mut queue = 0;
     loop {
@@ -22,35 +22,36 @@ pub fn queue_of_key(key: &str, queues: i32) -> i32 {
             .wrapping_mul(2_862_933_555_777_941_757)
             .wrapping_add(1);
         let step = ((state >> 33) as i32).wrapping_add(1);
-        let next = f64::from(queue + 1) / (f64::from(step) / f64::from(1_u32 << 31));
-        let next = next as i32;
-        if !(0..queues).contains(&next) {
+        let next = (f64::from(queue + 1) / (f64::from(step) / f64::from(1_u32 << 31))) as i32;
+        if !(0..queue_count).contains(&next) {
             return queue;
         }
         queue = next;
     }
 }
 
-/// Whether the queues of all broker groups count. For a parent of lite topics they always do.
+/// Whether the topic's keys are placed across the queues of all broker groups. This is always the
+/// case for a parent of lite topics.
 pub fn is_placed(config: &TopicConfig) -> bool {
     let placement = config.attributes.get(ORDER_PLACEMENT);
     placement.is_some_and(|value| value == PLACEMENT_CLUSTER) || lite::is_parent(&config.attributes)
 }
 
-/// What is known about one broker group. The greater of two entries is the newer one.
+/// The write queue count of one broker group. The greater of two entries is the newer one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct VersionedWriteQueueCount {
     revision: u64,
     write_queue_nums: i32,
 }
 
-/// The number of a topic's write queues in each broker group. As text, it has name, number and
-/// revision of each: `broker-a:4:1;broker-b:8:2`. A group that has left stays with the number 0.
+/// The number of a topic's write queues in each broker group. The text form lists the name, queue
+/// count and revision of each group: `broker-a:4:1;broker-b:8:2`. A group that has left keeps an
+/// entry with the count 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OrderTopicQueueCounts(BTreeMap<String, VersionedWriteQueueCount>);
 
 impl OrderTopicQueueCounts {
-    /// The list in the attributes of a topic.
+    /// Reads the counts from a topic's [`ORDER_QUEUES`] attribute.
     pub fn of(config: &TopicConfig) -> Option<Self> {
         config.attributes.get(ORDER_QUEUES)?.parse().ok()
     }
@@ -58,8 +59,8 @@ impl OrderTopicQueueCounts {
     /// The broker group and the queue id of a key; `None` if there is no queue. Queues are ordered
     /// by broker name and id (upstream `SendMessageQueueSelector`, `MessageQueueSelector`).
     pub fn owner(&self, key: &str) -> Option<(&str, i32)> {
-        let all = self.0.values().map(|entry| entry.write_queue_nums);
-        let mut index = queue_of_key(key, all.fold(0, i32::saturating_add));
+        let queue_counts = self.0.values().map(|entry| entry.write_queue_nums);
+        let mut index = queue_of_key(key, queue_counts.fold(0, i32::saturating_add));
         for (group, entry) in &self.0 {
             if index < entry.write_queue_nums {
                 return Some((group, index));
@@ -69,7 +70,7 @@ impl OrderTopicQueueCounts {
         None
     }
 
-    /// Notes how many queues a group has now.
+    /// Sets the queue count of a group, and increments its revision if the count has changed.
     pub fn set(&mut self, group: &str, write_queue_nums: i32) {
         if self.queues_of(group) != write_queue_nums {
             let entry = self.0.entry(group.to_owned()).or_default();
@@ -86,21 +87,26 @@ impl OrderTopicQueueCounts {
         self.0.get(group).map_or(0, |entry| entry.write_queue_nums)
     }
 
-    /// Takes in what other groups have answered: each its own list, or `None` if it does not place
-    /// this topic. A group decides about its own number. Of one that has not answered, the newest
-    /// entry stays, unless the user has declared it `lost`.
-    pub fn merge(&mut self, answers: &[(&str, Option<Self>)], lost: &[&str]) {
-        let lists = answers.iter().filter_map(|(_, list)| list.as_ref());
+    /// Merges the responses of other broker groups. Each response holds that group's counts, or
+    /// `None` if the group does not place this topic.
+    ///
+    /// A group that has responded is authoritative for its own count. For any other group the
+    /// newest entry is kept, unless the user has declared the group lost (`lost_groups`), which
+    /// sets its count to 0.
+    pub fn merge(&mut self, responses: &[(&str, Option<Self>)], lost_groups: &[&str]) {
+        let lists = responses.iter().filter_map(|(_, list)| list.as_ref());
         for (group, entry) in lists.flat_map(|list| &list.0) {
-            let known = self.0.entry(group.clone()).or_default();
-            *known = (*known).max(*entry);
+            let local_entry = self.0.entry(group.clone()).or_default();
+            *local_entry = (*local_entry).max(*entry);
         }
-        for group in lost {
-            if answers.iter().all(|(name, _)| name != group) {
+
+        for group in lost_groups {
+            if responses.iter().all(|(name, _)| name != group) {
                 self.set(group, 0);
             }
         }
-        for (group, list) in answers {
+
+        for (group, list) in responses {
             self.set(group, list.as_ref().map_or(0, |list| list.queues_of(group)));
         }
     }
@@ -108,8 +114,8 @@ impl OrderTopicQueueCounts {
 
 impl fmt::Display for OrderTopicQueueCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, (group, entry)) in self.0.iter().enumerate() {
-            let separator = if at == 0 { "" } else { ";" };
+        for (index, (group, entry)) in self.0.iter().enumerate() {
+            let separator = if index == 0 { "" } else { ";" };
             write!(
                 f,
                 "{separator}{group}:{}:{}",
@@ -120,7 +126,7 @@ impl fmt::Display for OrderTopicQueueCounts {
     }
 }
 
-/// A text that is no [`OrderTopicQueueCounts`].
+/// The text is not a valid [`OrderTopicQueueCounts`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{ORDER_QUEUES} must have the form broker-a:4:1;broker-b:4:1")]
 pub struct ParseOrderTopicQueueCountsError;
@@ -129,8 +135,8 @@ impl FromStr for OrderTopicQueueCounts {
     type Err = ParseOrderTopicQueueCountsError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let entry = |text: &str| {
-            let mut parts = text.rsplitn(3, ':');
+        let parse_entry = |entry_text: &str| {
+            let mut parts = entry_text.rsplitn(3, ':');
             let revision = parts.next()?.parse().ok()?;
             let write_queue_nums = parts.next()?.parse().ok().filter(|n: &i32| *n >= 0)?;
             let entry = VersionedWriteQueueCount {
@@ -139,7 +145,8 @@ impl FromStr for OrderTopicQueueCounts {
             };
             Some((parts.next()?.to_owned(), entry))
         };
-        let entries: Option<_> = text.split_terminator(';').map(entry).collect();
+
+        let entries: Option<_> = text.split_terminator(';').map(parse_entry).collect();
         entries.map(Self).ok_or(ParseOrderTopicQueueCountsError)
     }
 }
@@ -173,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_read_as_it_was_written() {
+    fn queue_counts_round_trip_through_text() {
         for text in ["", "a:4:1", "a:0:7;b:c:8:2"] {
             assert_eq!(list(text).to_string(), text);
         }

@@ -1,4 +1,4 @@
-//! Pulls and their responses, read and written without a map.
+//! Parses pull requests and encodes pull responses without building a map of ext fields.
 
 use std::borrow::Cow;
 
@@ -41,7 +41,8 @@ pub struct PullHeader<'a> {
 }
 
 impl<'a> PullHeader<'a> {
-    /// Group, topic, queue and offset are required. Other missing fields count as zero.
+    /// Parses the header. Group, topic, queue id and queue offset are required; other missing
+    /// fields default to zero or `None`.
     ///
     /// # Errors
     ///
@@ -62,6 +63,8 @@ impl<'a> PullHeader<'a> {
             max_msg_bytes: None,
             broker_name: None,
         };
+
+        // The required fields are collected separately, so that a missing one can be reported.
         let mut group = None;
         let mut topic = None;
         let mut queue_id = None;
@@ -86,6 +89,7 @@ impl<'a> PullHeader<'a> {
                 _ => {}
             }
         }
+
         header.consumer_group = group.ok_or_else(|| CustomHeaderError::missing("consumerGroup"))?;
         header.topic = topic.ok_or_else(|| CustomHeaderError::missing("topic"))?;
         header.queue_id = queue_id.ok_or_else(|| CustomHeaderError::missing("queueId"))?;
@@ -139,6 +143,7 @@ pub fn encode_pull_response(
             remark: response.remark,
         },
     );
+
     frame.int("groupSysFlag", response.group_sys_flag);
     frame.int("maxOffset", response.max_offset);
     frame.int("minOffset", response.min_offset);

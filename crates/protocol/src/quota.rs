@@ -1,28 +1,28 @@
-//! Quotas of users, topics and consumer groups, which Apache RocketMQ does not have. A user has them
-//! as a field, the others as attributes.
+//! Quotas of users, topics and consumer groups, which Apache RocketMQ does not have. A user stores
+//! its quota in a field; topics and groups store theirs in attributes.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-/// An attribute with a limit is this prefix and the name of its [`QuotaKind`].
+/// The prefix of quota attributes. It is followed by the name of a [`QuotaKind`].
 pub const ATTRIBUTE_PREFIX: &str = "quota.";
 
-/// What a limit counts.
+/// The resource that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuotaKind {
-    /// Messages a second that producers send.
+    /// Messages per second that producers send.
     MessagesIn,
-    /// Bytes a second that producers send.
+    /// Bytes per second that producers send.
     BytesIn,
-    /// Messages a second that consumers get.
+    /// Messages per second that consumers receive.
     MessagesOut,
-    /// Bytes a second that consumers get.
+    /// Bytes per second that consumers receive.
     BytesOut,
     /// Connections that send or consume.
     Connections,
-    /// Pulls and pops that wait.
+    /// Pull and pop requests that wait in long polling.
     WaitingPolls,
 }
 
@@ -49,7 +49,7 @@ impl QuotaKind {
         }
     }
 
-    /// Whether it limits only producers, so that a consumer group cannot have it.
+    /// Whether this kind limits only producers, so that it does not apply to a consumer group.
     pub const fn is_for_sends(self) -> bool {
         matches!(self, Self::MessagesIn | Self::BytesIn)
     }
@@ -68,8 +68,8 @@ impl QuotaKind {
     }
 }
 
-/// The limits of a user, a topic or a consumer group on each broker. In JSON it is an object with a number for each
-/// limit; names of later versions are ignored.
+/// The limits of a user, a topic or a consumer group on each broker. In JSON it is an object with a
+/// number for each limit. Unknown names, which a later version may add, are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, NonZeroU64>")]
 #[serde(into = "BTreeMap<String, NonZeroU64>")]
@@ -81,7 +81,7 @@ impl Quota {
         self.0[kind as usize]
     }
 
-    /// The quota with this limit; 0 removes it.
+    /// Returns the quota with the limit of `kind` set to `limit`; 0 removes the limit.
     #[must_use]
     pub fn with(mut self, kind: QuotaKind, limit: u64) -> Self {
         self.0[kind as usize] = NonZeroU64::new(limit);
@@ -95,11 +95,13 @@ impl Quota {
 
     /// The limits that are set.
     pub fn limits(self) -> impl Iterator<Item = (QuotaKind, NonZeroU64)> {
-        let all = QuotaKind::ALL.into_iter();
-        all.filter_map(move |kind| Some((kind, self.get(kind)?)))
+        QuotaKind::ALL
+            .into_iter()
+            .filter_map(move |kind| Some((kind, self.get(kind)?)))
     }
 
-    /// The quota in attributes. A value that is no positive number sets no limit.
+    /// Reads the quota from topic or group attributes. A value that is not a positive number sets
+    /// no limit.
     pub fn of_attributes(attributes: &BTreeMap<String, String>) -> Self {
         attributes
             .iter()

@@ -158,9 +158,8 @@ codes! {
     SWITCH_TIMER_ENGINE = 5001,
     DELETE_TOPIC_IN_BROKER_LIST = 5002,
     DELETE_SUBSCRIPTION_GROUP_LIST = 5003,
-    // Our own codes. Those from 20101 on are about dledger groups, those from 20201 on about
-    // broker groups that come and go, those from 20301 on about controller mode, and those from
-    // 20401 on about forwarding.
+    // Our own codes: from 20101 for DLedger groups, from 20201 for adding and removing broker
+    // groups, from 20301 for controller mode, and from 20401 for forwarding.
     DLEDGER_STATUS = 20101,
     DLEDGER_TRANSFER_LEADERSHIP = 20102,
     DLEDGER_ADD_MEMBER = 20103,

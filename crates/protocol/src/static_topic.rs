@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 /// Ext field of requests for one queue. With `false`, the queue id is a physical one even if the
 /// topic is static.
 pub const LOGICAL_FIELD: &str = "lo";
-/// Most logical queues of a static topic. Clients and tools make a list of them all.
+/// The maximum number of logical queues of a static topic. Clients and tools build a list of all of
+/// them.
 pub const MAX_LOGICAL_QUEUES: i32 = 65_536;
 
-/// One broker's part of a static topic, as routes have it.
+/// One broker's part of a static topic, as it appears in routes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TopicQueueMappingInfo {
@@ -40,9 +41,10 @@ pub struct TopicQueueMappingDetail {
     pub bname: String,
     /// Generation of the mapping; it grows with each change.
     pub epoch: i64,
-    /// By logical queue id: the physical queues that it has been, the current one last.
+    /// The history of each logical queue, by its id: the physical queues that have backed it, with
+    /// the current one last.
     pub hosted_queues: BTreeMap<i32, Vec<LogicQueueMappingItem>>,
-    /// Clients name the queues after it, instead of a broker.
+    /// The scope of the mapping, which clients use instead of a broker name to identify the queues.
     pub scope: String,
     /// Full topic name, including any namespace.
     pub topic: String,
@@ -110,7 +112,7 @@ impl TopicQueueMappingDetail {
         (current.bname == self.bname).then_some(current.queue_id)
     }
 
-    /// What name servers pass on to clients.
+    /// Returns the summary of this mapping that name servers pass on to clients.
     pub fn info(&self) -> TopicQueueMappingInfo {
         TopicQueueMappingInfo {
             bname: self.bname.clone(),
@@ -123,18 +125,19 @@ impl TopicQueueMappingDetail {
         }
     }
 
-    /// The first logical queue that was moved to or from this broker. The offsets of all others are
-    /// those of their physical queues.
+    /// Returns the first logical queue that was moved to or from this broker. A queue that was
+    /// never moved has the same offsets as its physical queue.
     pub fn remapped_queue(&self) -> Option<i32> {
-        let is_whole = |items: &[LogicQueueMappingItem]| {
+        let was_never_moved = |items: &[LogicQueueMappingItem]| {
             matches!(items, [only] if only.bname == self.bname
                 && (only.logic_offset, only.start_offset) == (0, 0))
         };
         let mut queues = self.hosted_queues.iter();
-        queues.find_map(|(logical, items)| (!is_whole(items)).then_some(*logical))
+        queues.find_map(|(logical, items)| (!was_never_moved(items)).then_some(*logical))
     }
 
-    /// Checks that each logical queue has one of so many physical queues to itself.
+    /// Checks that each logical queue has its own physical queue, with an id below
+    /// `physical_queues`.
     ///
     /// # Errors
     ///
@@ -144,7 +147,8 @@ impl TopicQueueMappingDetail {
         if !(0..=MAX_LOGICAL_QUEUES).contains(&self.total_queues) {
             return Err(QueueMappingError::QueueCount(self.total_queues));
         }
-        let mut used = BTreeSet::new();
+
+        let mut used_physical_ids = BTreeSet::new();
         for (logical, physical) in self.queues() {
             if !(0..self.total_queues).contains(&logical) {
                 return Err(QueueMappingError::LogicalQueueOutOfRange {
@@ -153,7 +157,7 @@ impl TopicQueueMappingDetail {
                     total_queues: self.total_queues,
                 });
             }
-            if !(0..physical_queues).contains(&physical) || !used.insert(physical) {
+            if !(0..physical_queues).contains(&physical) || !used_physical_ids.insert(physical) {
                 return Err(QueueMappingError::PhysicalQueueUnavailable {
                     topic: self.topic.clone(),
                     logical,

@@ -30,7 +30,7 @@ impl<'a> EscapedHeaderText<'a> {
         self.bytes
     }
 
-    /// Whether the text has no bytes; needs no unescaping.
+    /// Whether the text is empty. This needs no unescaping.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -64,6 +64,7 @@ impl<'a> EscapedHeaderText<'a> {
                 Err(_) => String::from_utf8_lossy(self.bytes),
             };
         }
+
         let mut out = Vec::with_capacity(self.bytes.len());
         unescape(self.bytes, &mut out);
         Cow::Owned(match String::from_utf8(out) {
@@ -91,18 +92,19 @@ impl<'a> EscapedHeaderText<'a> {
 /// Decodes JSON escapes. An unknown escape stands for the escaped byte itself, and half of a
 /// surrogate pair for U+FFFD.
 fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
-    while let Some(at) = find_quote_or_backslash(bytes, 0) {
-        out.extend_from_slice(&bytes[..at]);
-        if bytes[at] == b'"' {
-            // This text was between quotes of the other kind.
+    while let Some(index) = find_quote_or_backslash(bytes, 0) {
+        out.extend_from_slice(&bytes[..index]);
+        if bytes[index] == b'"' {
+            // A bare double quote occurs in text that was enclosed in single quotes.
             out.push(b'"');
-            bytes = &bytes[at + 1..];
+            bytes = &bytes[index + 1..];
             continue;
         }
-        let Some(&kind) = bytes.get(at + 1) else {
+
+        let Some(&kind) = bytes.get(index + 1) else {
             return;
         };
-        bytes = &bytes[at + 2..];
+        bytes = &bytes[index + 2..];
         match kind {
             b'b' => out.push(8),
             b'f' => out.push(12),
@@ -110,12 +112,14 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
             b'r' => out.push(b'\r'),
             b't' => out.push(b'\t'),
             b'u' => {
-                // The separators of properties, which are frequent in every send.
+                // Fast path for the property separators, which are frequent in every send request.
                 if let Some(&[b'0', b'0', b'0', digit @ b'0'..=b'9']) = bytes.first_chunk() {
                     out.push(digit - b'0');
                     bytes = &bytes[4..];
                     continue;
                 }
+
+                // A high surrogate combines with the low surrogate that follows it.
                 let unit = hex4(bytes);
                 bytes = bytes.get(4..).unwrap_or_default();
                 let mut scalar = unit;
@@ -126,6 +130,7 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
                         bytes = &bytes[6..];
                     }
                 }
+
                 match scalar {
                     0..=0x7F => out.push(scalar as u8),
                     _ => {
@@ -160,31 +165,34 @@ fn hex4(bytes: &[u8]) -> u32 {
     value
 }
 
-/// The position of the first quote or backslash from `at` on.
+/// Returns the position of the first quote or backslash at or after `position`.
 #[inline]
-pub(super) fn find_quote_or_backslash(input: &[u8], mut at: usize) -> Option<usize> {
+pub(super) fn find_quote_or_backslash(input: &[u8], mut position: usize) -> Option<usize> {
     const QUOTE: u64 = u64::from_ne_bytes([b'"'; 8]);
     const SLASH: u64 = u64::from_ne_bytes([b'\\'; 8]);
     const LOW: u64 = u64::from_ne_bytes([0x01; 8]);
     const HIGH: u64 = u64::from_ne_bytes([0x80; 8]);
-    let mut rest = input.get(at..)?;
+    let mut rest = input.get(position..)?;
+
     // Eight bytes at a time. Only the lowest marked byte is reliable.
     while let Some((chunk, after)) = rest.split_first_chunk() {
         let word = u64::from_le_bytes(*chunk);
         let quote = word ^ QUOTE;
         let slash = word ^ SLASH;
-        let hit = (quote.wrapping_sub(LOW) & !quote | slash.wrapping_sub(LOW) & !slash) & HIGH;
-        if hit != 0 {
-            return Some(at + (hit.trailing_zeros() / 8) as usize);
+        let marks = (quote.wrapping_sub(LOW) & !quote | slash.wrapping_sub(LOW) & !slash) & HIGH;
+        if marks != 0 {
+            return Some(position + (marks.trailing_zeros() / 8) as usize);
         }
-        at += 8;
+        position += 8;
         rest = after;
     }
-    let found = rest.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
-    Some(at + found)
+
+    // Fewer than eight bytes remain.
+    let index = rest.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
+    Some(position + index)
 }
 
-/// A field with an integer.
+/// Parses the value of the integer field `name`.
 #[inline]
 pub(super) fn int_field<T: TryFrom<i64>>(
     name: &'static str,

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 /// The default of `msgTraceTopicName`.
 pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
-/// [`TraceRecord::encode`] cuts longer fields.
+/// The maximum length of a field. [`TraceRecord::encode`] truncates longer ones.
 pub const MAX_FIELD_BYTES: usize = 1_024;
 
 const FIELD_SEPARATOR: char = '\u{1}';
@@ -30,18 +30,18 @@ const CONSUME_FAILED: &str = "4";
 /// What has happened to a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum TraceType {
-    /// A producer has sent it.
+    /// A producer has sent the message.
     #[default]
     Pub,
-    /// A consumer has got it.
+    /// A consumer has received the message.
     SubBefore,
-    /// A consumer has finished with it.
+    /// A consumer has finished processing the message.
     SubAfter,
 }
 
-/// Ordinals of upstream's `MessageType`, as far as all versions have them.
+/// The ordinals of upstream's `MessageType` that all versions have.
 pub mod message_type {
-    /// None of the others.
+    /// A message that is neither transactional nor delayed.
     pub const NORMAL: i32 = 0;
     /// The half message of a transaction.
     pub const HALF: i32 = 1;
@@ -49,13 +49,14 @@ pub mod message_type {
     pub const DELAYED: i32 = 3;
 }
 
-/// One step of one message. Fields that its type lacks are empty.
+/// One event in the trace of a message. Fields that the event's type does not use are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TraceRecord {
-    /// The step.
+    /// The type of the event.
     pub trace_type: TraceType,
-    /// In ms since 1970. Older clients write none for `SubAfter`.
+    /// The time of the event, in milliseconds since the epoch. Older clients omit it for
+    /// `SubAfter`.
     pub time_ms: Option<i64>,
     /// The producer group or the consumer group. Older clients write none for `SubAfter`.
     pub group: String,
@@ -63,43 +64,45 @@ pub struct TraceRecord {
     pub msg_id: String,
     /// The keys of the message, separated by blanks.
     pub keys: String,
-    /// `Pub` and `SubBefore`: the `regionId` of the broker.
+    /// The `regionId` of the broker. Used by `Pub` and `SubBefore`.
     pub region: String,
-    /// `Pub` and `SubBefore`: the client's address. Tools show the born host of the trace message
-    /// instead.
+    /// The client's address. Used by `Pub` and `SubBefore`. Tools show the born host of the trace
+    /// message instead.
     pub client_host: String,
-    /// `Pub` and `SubAfter`: how long the send or the consumption took.
+    /// How long sending or consuming took. Used by `Pub` and `SubAfter`.
     pub cost_ms: i32,
-    /// `Pub` and `SubAfter`: the outcome.
+    /// Whether sending or consuming succeeded. Used by `Pub` and `SubAfter`.
     pub success: bool,
-    /// `Pub`: the topic of the message.
+    /// The topic of the message. Used by `Pub`.
     pub topic: String,
-    /// `Pub`: its tag.
+    /// The tag of the message. Used by `Pub`.
     pub tag: String,
-    /// `Pub`: the broker's address.
+    /// The broker's address. Used by `Pub`.
     pub store_host: String,
-    /// `Pub`: the length of the body.
+    /// The length of the body. Used by `Pub`.
     pub body_bytes: i32,
-    /// `Pub`: see [`message_type`].
+    /// One of the [`message_type`] constants. Used by `Pub`.
     pub message_type: i32,
-    /// `SubBefore` and `SubAfter`: the same in both records of one delivery.
+    /// The id that links the `SubBefore` and `SubAfter` records of one delivery.
     pub request_id: String,
-    /// `SubBefore`: how often the message was delivered before.
+    /// How often the message was delivered before. Used by `SubBefore`.
     pub retry_times: i32,
 }
 
-/// A text as a field has it: cut to [`MAX_FIELD_BYTES`], and without control characters.
+/// Sanitizes `text` for use as a field: truncates it to [`MAX_FIELD_BYTES`] and replaces control
+/// characters with `?`.
 pub fn field_text(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_FIELD_BYTES)].replace(char::is_control, "?")
 }
 
 impl TraceRecord {
-    /// The record with its terminator. Java's decoders drop empty fields at the end and then fail,
-    /// so `SubBefore` needs a `client_host`.
+    /// Encodes the record with its terminator. Java's decoders drop trailing empty fields and then
+    /// fail, so a `SubBefore` record needs a `client_host`.
     pub fn encode(&self) -> String {
         let time = &self.time_ms.unwrap_or(0).to_string();
         let cost = &self.cost_ms.to_string();
         let success = &self.success.to_string();
+
         let fields: &[&str] = match self.trace_type {
             TraceType::Pub => &[
                 "Pub",
@@ -145,6 +148,7 @@ impl TraceRecord {
                 &self.group,
             ],
         };
+
         let mut line = String::new();
         for field in fields {
             line += &field_text(field);
@@ -160,6 +164,7 @@ impl TraceRecord {
         let field = |index: usize| fields.get(index).copied().unwrap_or_default();
         let text = |index| field(index).to_owned();
         let number = |index| field(index).parse().unwrap_or(0);
+
         let record = match field(0) {
             "Pub" => Self {
                 trace_type: TraceType::Pub,
@@ -174,7 +179,8 @@ impl TraceRecord {
                 body_bytes: number(9),
                 cost_ms: number(10),
                 message_type: number(11),
-                // Older clients write no offset id before it.
+                // Older clients omit the offset id, so their `success` field comes one position
+                // earlier.
                 success: field(if fields.len() == 13 { 12 } else { 13 }) == "true",
                 client_host: text(14),
                 ..Self::default()
@@ -204,11 +210,13 @@ impl TraceRecord {
             },
             _ => return None,
         };
+
         (!record.msg_id.is_empty()).then_some(record)
     }
 }
 
-/// The records in the body of a trace message. Those of other types or without an id are skipped.
+/// Decodes the records in the body of a trace message. Records of an unknown type or without a
+/// message id are skipped.
 pub fn decode(body: &str) -> Vec<TraceRecord> {
     body.split(RECORD_END)
         .filter_map(TraceRecord::decode)

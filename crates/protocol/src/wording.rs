@@ -11,7 +11,8 @@ pub fn plural(count: impl Display, noun: &str) -> String {
     }
 }
 
-/// Items as in a sentence: `a`, `a and b`, `a, b and c`. Empty for no item.
+/// Joins items as in a sentence: `a`, `a and b`, `a, b and c`. Returns an empty string if there are
+/// no items.
 pub fn and_list(items: impl IntoIterator<Item = impl Display>) -> String {
     let items = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
     match items.split_last() {

@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 struct RecordedFrame {
-    /// Line and side of the recording, for error messages.
+    /// The line and side of the recording, for error messages.
     place: String,
     code: i32,
     is_request: bool,
@@ -297,7 +297,7 @@ fn the_scanners_read_the_recorded_values() {
     assert!(sends > 50 && pulls > 20, "{sends} sends, {pulls} pulls");
 }
 
-/// Fields that every request or answer may have, and that are in no header struct.
+/// Fields that any request or response may have, and that belong to no header struct.
 const COMMON: &[&str] = &[
     "ReqT",
     "bname",

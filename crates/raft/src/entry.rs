@@ -1,16 +1,16 @@
-//! What an entry is, where entries are stored, and the hard state that is synced before a message
-//! leaves.
+//! Raft entries, the log that stores them, and the hard state that must be durable before a message
+//! is sent.
 
 use std::collections::BTreeMap;
 use std::io;
 
-/// The most members that a group may have, learners included. It bounds every table and every
-/// message.
+/// The maximum number of members of a group, including learners. It bounds the size of every table
+/// and every message.
 pub const MAX_MEMBERS: usize = 16;
 /// The longest address of a member, in bytes.
 pub const MAX_ADDRESS: usize = 256;
-/// The most configurations that the hard state holds. Each membership change adds one, and
-/// compaction drops those from before the log's beginning.
+/// The maximum number of configurations in the hard state. Each membership change adds one, and
+/// compaction drops those from before the start of the log.
 pub const MAX_CONFS: usize = 4096;
 
 /// The content of a frame.
@@ -19,9 +19,9 @@ pub const MAX_CONFS: usize = 4096;
 pub enum RaftEntryKind {
     /// Records of messages.
     Records = 0,
-    /// Nothing. A leader writes this entry first in its term.
+    /// No content. A leader writes this entry first in its term.
     Empty = 1,
-    /// One [`RaftMembershipChange`] of the membership.
+    /// One [`RaftMembershipChange`].
     Change = 2,
     /// The controller's table of broker groups.
     Tables = 3,
@@ -84,16 +84,16 @@ pub struct RaftLogCompactionPoint {
 /// After an error, the member stops and reports it.
 pub trait RaftEntryLog {
     /// The point before the first entry. It moves forward when old segments are deleted. A segment
-    /// may only be deleted when an entry behind it is applied
+    /// may be deleted only once an entry after it has been applied
     /// ([`compactable`](super::member::RaftMember::compactable)).
     fn base(&self) -> RaftLogCompactionPoint;
 
     /// Index of the last entry that was appended or adopted; `base().index` of an empty log.
     fn last_index(&self) -> u64;
 
-    /// Term of an entry in `base().index ..= last_index()`. The library asks often, so
-    /// implementations answer from memory where they can; terms come in long runs. `None` also if
-    /// it cannot be read.
+    /// Returns the term of an entry in `base().index ..= last_index()`, or `None` if the entry is
+    /// out of range or cannot be read. The library calls this often, so implementations should
+    /// answer from memory; long runs of entries share a term.
     fn term(&self, index: u64) -> Option<u64>;
 
     /// The entry at this index, if it is in the log and can be read.
@@ -102,8 +102,8 @@ pub trait RaftEntryLog {
     /// Appends the entry's whole frame to `out`, from the tail ring or from the file.
     fn read(&self, entry: &RaftEntryDescriptor, out: &mut Vec<u8>) -> io::Result<()>;
 
-    /// The payload of the entry's frame, behind its header
-    /// ([`RaftEntryKind::Change`]).
+    /// Returns the part of the entry's frame that follows the header. Used for
+    /// [`RaftEntryKind::Change`].
     fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>>;
 
     /// Whether `frame`, which came from the network, is the frame that `entry` describes: length,
@@ -111,9 +111,9 @@ pub trait RaftEntryLog {
     /// the entry.
     fn verify(&self, entry: &RaftEntryDescriptor, frame: &[u8]) -> bool;
 
-    /// Whether the log has room for this many bytes of frames now. The member asks before it looks
-    /// at the message that brings them. While the disk is full or too far behind, the message is
-    /// dropped, and the leader sends the entries again. The call may block for a moment.
+    /// Whether the log has room for `bytes` bytes of frames now. The member calls this before it
+    /// processes an append message. While the disk is full or lags too far, the message is dropped,
+    /// and the leader resends the entries. The call may block briefly.
     fn has_room(&mut self, bytes: u64) -> bool;
 
     /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.phy_offset` is
@@ -121,8 +121,8 @@ pub trait RaftEntryLog {
     /// record, as upstream does. [`RaftEntryLog::has_room`] was true before.
     fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()>;
 
-    /// Appends an entry of Raft's own at the end of the log, on the leader, while the gate is
-    /// closed.
+    /// Appends an entry that Raft itself has created, rather than the send path. Called only on the
+    /// leader, while the gate is closed.
     fn append_own(
         &mut self,
         index: u64,
@@ -134,16 +134,17 @@ pub trait RaftEntryLog {
     /// Makes a frame that the send path appended to the CommitLog the next entry of the log.
     fn adopt(&mut self, entry: &RaftEntryDescriptor) -> io::Result<()>;
 
-    /// Drops the entry at `index` and all entries behind it. **The cut is durable when the call
-    /// returns**: after a power cut, old entries must not mix with new ones and pass for a log.
+    /// Drops the entry at `index` and all later entries. **The truncation is durable when the call
+    /// returns**: after a power failure, old entries must not mix with new ones and look like a
+    /// valid log.
     fn truncate_from(&mut self, index: u64) -> io::Result<()>;
 
-    /// Drops all entries and lets the log begin behind `base`. The reset is durable when the call
+    /// Drops all entries and restarts the log after `base`. The reset is durable when the call
     /// returns.
     fn reset(&mut self, base: RaftLogCompactionPoint) -> io::Result<()>;
 
-    /// The last index that survives what `flushDiskType` promises to survive: flushed under
-    /// SYNC_FLUSH, written under ASYNC_FLUSH. It is never beyond what was appended or adopted.
+    /// The last index that is as durable as `flushDiskType` promises: flushed under SYNC_FLUSH,
+    /// written under ASYNC_FLUSH. It never exceeds the last appended or adopted index.
     fn persisted(&self) -> u64;
 }
 
@@ -158,8 +159,8 @@ pub trait HardStateStore {
 /// A member that may have lost acknowledged entries neither votes nor counts toward a commit until
 /// one of two things has happened. Either it has caught up to a commit index that was read after
 /// its restart, or it follows a leader for whom **all** voters voted, because then no member has
-/// more entries than that leader. The standing is part of the [`HardState`], so a second restart
-/// does not forget it.
+/// more entries than that leader. This state is part of the [`HardState`], so it survives a second
+/// restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RaftMemberDataLossState {
@@ -214,7 +215,7 @@ impl RaftMembershipChange {
         }
     }
 
-    /// `op(1) id(8) length(2) address`, big-endian.
+    /// Encodes the change as `op(1) id(8) length(2) address`, big-endian.
     pub fn encode(&self) -> Vec<u8> {
         let (op, id, address) = match self {
             Self::AddLearner { id, address } => (1, id, address.as_str()),
@@ -227,15 +228,17 @@ impl RaftMembershipChange {
         out
     }
 
-    /// `None` for anything that [`RaftMembershipChange::encode`] does not write.
+    /// Decodes a change. Returns `None` for anything that [`RaftMembershipChange::encode`] does not
+    /// write.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut r = RaftFieldReader(bytes);
-        let op = r.u8()?;
-        let id = r.u64()?;
-        let address = r.text()?;
-        if !r.0.is_empty() || id == 0 {
+        let mut reader = RaftFieldReader(bytes);
+        let op = reader.u8()?;
+        let id = reader.u64()?;
+        let address = reader.text()?;
+        if !reader.0.is_empty() || id == 0 {
             return None;
         }
+
         match op {
             1 => Some(Self::AddLearner { id, address }),
             2 if address.is_empty() => Some(Self::Promote { id }),
@@ -267,6 +270,7 @@ impl Membership {
         let id = change.id();
         next.voters.retain(|&v| v != id);
         next.learners.retain(|&l| l != id);
+
         match change {
             RaftMembershipChange::AddLearner { address, .. } => {
                 next.learners.push(id);
@@ -277,11 +281,14 @@ impl Membership {
                 next.addresses.remove(&id);
             }
         }
+
         next.voters.sort_unstable();
         next.learners.sort_unstable();
         next
     }
 
+    /// Appends the encoded membership: the voters, the learners and the addresses, each as a list
+    /// with a one-byte count.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         for ids in [&self.voters, &self.learners] {
             out.push(ids.len() as u8);
@@ -289,6 +296,7 @@ impl Membership {
                 out.extend_from_slice(&id.to_be_bytes());
             }
         }
+
         out.push(self.addresses.len() as u8);
         for (id, address) in &self.addresses {
             out.extend_from_slice(&id.to_be_bytes());
@@ -296,11 +304,14 @@ impl Membership {
         }
     }
 
-    pub(super) fn take(r: &mut RaftFieldReader<'_>) -> Option<Self> {
+    /// Decodes a membership that [`Self::put`] has written. Returns `None` if it is malformed.
+    pub(super) fn take(reader: &mut RaftFieldReader<'_>) -> Option<Self> {
         let mut conf = Self::default();
+
+        // Both lists must be strictly ascending, and no member may be in both.
         for ids in [&mut conf.voters, &mut conf.learners] {
-            for _ in 0..r.count()? {
-                let id = r.u64()?;
+            for _ in 0..reader.count()? {
+                let id = reader.u64()?;
                 if id == 0 || ids.last().is_some_and(|&last| last >= id) {
                     return None;
                 }
@@ -310,9 +321,10 @@ impl Membership {
         if conf.learners.iter().any(|l| conf.voters.contains(l)) {
             return None;
         }
-        for _ in 0..r.count()? {
-            let id = r.u64()?;
-            conf.addresses.insert(id, r.text()?);
+
+        for _ in 0..reader.count()? {
+            let id = reader.u64()?;
+            conf.addresses.insert(id, reader.text()?);
         }
         Some(conf)
     }
@@ -330,8 +342,8 @@ pub struct HardState {
     pub commit: u64,
     /// Whether the member may vote and acknowledge.
     pub data_loss_state: RaftMemberDataLossState,
-    /// The number of this session. It grows with each start of the member, so that others can tell
-    /// messages of an earlier session from those of this one.
+    /// The number of the current session, which is one run of the member. It grows with each start,
+    /// so that other members can recognize stale messages from an earlier session.
     pub incarnation: u64,
     /// Configurations, each with the index from which it is in force, in ascending order. The first
     /// one is in force at the beginning of the log.
@@ -344,10 +356,10 @@ const STATE_VERSION: u8 = 1;
 impl HardState {
     /// The configuration in force at `index`.
     pub fn conf_at(&self, index: u64) -> Option<&Membership> {
-        let after = self
+        let started_count = self
             .memberships_by_start_index
-            .partition_point(|(from, _)| *from <= index);
-        Some(&self.memberships_by_start_index[after.checked_sub(1)?].1)
+            .partition_point(|(start_index, _)| *start_index <= index);
+        Some(&self.memberships_by_start_index[started_count.checked_sub(1)?].1)
     }
 
     /// The newest configuration, and the index from which it is in force.
@@ -355,71 +367,80 @@ impl HardState {
         self.memberships_by_start_index.last()
     }
 
-    /// `magic(4) version(1) standing(1) term(8) vote(8) commit(8) session(8) count(4) (from(8)
-    /// conf)* crc32(4)`.
+    /// Encodes the state as `magic(4) version(1) data_loss_state(1) term(8) vote(8) commit(8)
+    /// incarnation(8) count(4) (start_index(8) membership)* crc32(4)`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
         out.extend_from_slice(&STATE_MAGIC.to_be_bytes());
         out.extend_from_slice(&[STATE_VERSION, self.data_loss_state as u8]);
-        for n in [self.term, self.vote, self.commit, self.incarnation] {
-            out.extend_from_slice(&n.to_be_bytes());
+        for field in [self.term, self.vote, self.commit, self.incarnation] {
+            out.extend_from_slice(&field.to_be_bytes());
         }
+
         out.extend_from_slice(&(self.memberships_by_start_index.len() as u32).to_be_bytes());
-        for (from, conf) in &self.memberships_by_start_index {
-            out.extend_from_slice(&from.to_be_bytes());
-            conf.put(&mut out);
+        for (start_index, membership) in &self.memberships_by_start_index {
+            out.extend_from_slice(&start_index.to_be_bytes());
+            membership.put(&mut out);
         }
+
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_be_bytes());
         out
     }
 
-    /// `None` for anything that [`HardState::encode`] does not write: a damaged file is not a
-    /// state.
+    /// Decodes the state. Returns `None` for anything that [`HardState::encode`] does not write,
+    /// such as a corrupted file.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (body, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
         if crc32fast::hash(body).to_be_bytes() != crc {
             return None;
         }
-        let mut r = RaftFieldReader(body);
-        if r.u32()? != STATE_MAGIC || r.u8()? != STATE_VERSION {
+
+        let mut reader = RaftFieldReader(body);
+        if reader.u32()? != STATE_MAGIC || reader.u8()? != STATE_VERSION {
             return None;
         }
-        let recovery_state = match r.u8()? {
+
+        let data_loss_state = match reader.u8()? {
             0 => RaftMemberDataLossState::Recovered,
             1 => RaftMemberDataLossState::LostTail,
             2 => RaftMemberDataLossState::Empty,
             _ => return None,
         };
-        let term = r.u64()?;
-        let vote = r.u64()?;
-        let commit = r.u64()?;
-        let session = r.u64()?;
-        let count = r.u32()? as usize;
+        let term = reader.u64()?;
+        let vote = reader.u64()?;
+        let commit = reader.u64()?;
+        let incarnation = reader.u64()?;
+
+        let count = reader.u32()? as usize;
         if count == 0 || count > MAX_CONFS {
             return None;
         }
         let mut memberships: Vec<(u64, Membership)> = Vec::new();
         for _ in 0..count {
-            let from = r.u64()?;
-            if memberships.last().is_some_and(|(last, _)| *last >= from) {
+            let start_index = reader.u64()?;
+            if memberships
+                .last()
+                .is_some_and(|(last, _)| *last >= start_index)
+            {
                 return None;
             }
-            memberships.push((from, Membership::take(&mut r)?));
+            memberships.push((start_index, Membership::take(&mut reader)?));
         }
-        r.0.is_empty().then_some(Self {
+
+        reader.0.is_empty().then_some(Self {
             term,
             vote,
             commit,
-            data_loss_state: recovery_state,
-            incarnation: session,
+            data_loss_state,
+            incarnation,
             memberships_by_start_index: memberships,
         })
     }
 }
 
-/// Reads big-endian fields from the front of a slice. Each call gives `None` when there are not
-/// enough bytes.
+/// Reads big-endian fields from the front of a slice. Each method returns `None` if too few bytes
+/// remain.
 pub(super) struct RaftFieldReader<'a>(pub(super) &'a [u8]);
 
 impl<'a> RaftFieldReader<'a> {

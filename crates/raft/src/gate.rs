@@ -1,5 +1,5 @@
-//! The part of the group that the send path uses: it says whether a frame may be appended now, and
-//! gives it an index.
+//! The gate between the send path and the Raft group. It decides whether a frame may be appended
+//! now, and assigns the frame its index.
 
 use parking_lot::Mutex;
 
@@ -8,7 +8,7 @@ use super::entry::{RaftEntryDescriptor, RaftEntryKind};
 /// Why a frame gets no index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RaftProposalRejection {
-    /// This member does not lead, or it does not take frames yet.
+    /// This member is not the leader, or it does not accept frames yet.
     NotLeader,
     /// The gate is closed for a moment, while the membership changes or the leadership is
     /// transferred.
@@ -17,7 +17,7 @@ pub enum RaftProposalRejection {
     Full,
 }
 
-/// Term and index that a frame got.
+/// The term and index that the gate has assigned to a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AssignedRaftTermAndIndex {
     /// The leader's term.
@@ -29,20 +29,19 @@ pub struct AssignedRaftTermAndIndex {
     pub must_wake_raft_thread: bool,
 }
 
-/// Gives indices to frames in the order in which they lie in the log, and hands them to the group's
-/// thread.
+/// Assigns indices to frames in log order, and hands the frames to the group's thread.
 ///
 /// [`RaftProposalIndexAssigner::stamp`] is called under the store's append lock, so frames get
 /// indices in the order of their positions. The group's thread never waits for the append lock
 /// while it holds the lock of the gate.
 #[derive(Debug)]
 pub struct RaftProposalIndexAssigner {
-    state: Mutex<RaftProposalIndexAssignerState>,
+    state: Mutex<GateState>,
     max_uncommitted_bytes: u64,
 }
 
 #[derive(Debug)]
-struct RaftProposalIndexAssignerState {
+struct GateState {
     closed_reason: Option<RaftProposalRejection>,
     term: u64,
     next_index: u64,
@@ -55,7 +54,7 @@ impl RaftProposalIndexAssigner {
     /// the last frame may go beyond that.
     pub fn new(max_uncommitted: u64) -> Self {
         Self {
-            state: Mutex::new(RaftProposalIndexAssignerState {
+            state: Mutex::new(GateState {
                 closed_reason: Some(RaftProposalRejection::NotLeader),
                 term: 0,
                 next_index: 0,
@@ -67,8 +66,8 @@ impl RaftProposalIndexAssigner {
     }
 
     /// Assigns the next index to a frame of `len` bytes that will start at `position`. The caller
-    /// holds the append lock. After this call it must append the frame there; it must not fail any
-    /// more.
+    /// must hold the append lock. If this call succeeds, the caller must append the frame at that
+    /// position, and can no longer fail.
     pub fn stamp(
         &self,
         kind: RaftEntryKind,
@@ -78,8 +77,8 @@ impl RaftProposalIndexAssigner {
         self.stamp_if(|_, _| true, kind, position, len)
     }
 
-    /// As [`RaftProposalIndexAssigner::stamp`], for a log that counts its entries itself: it
-    /// succeeds only if the frame gets this index in this term.
+    /// Like [`RaftProposalIndexAssigner::stamp`], for a log that numbers its entries itself.
+    /// Succeeds only if the frame would get exactly this term and index.
     pub fn stamp_as(
         &self,
         term: u64,
@@ -93,25 +92,26 @@ impl RaftProposalIndexAssigner {
 
     fn stamp_if(
         &self,
-        fits: impl FnOnce(u64, u64) -> bool,
+        is_expected: impl FnOnce(u64, u64) -> bool,
         kind: RaftEntryKind,
         phy_offset: u64,
         len: u32,
     ) -> Result<AssignedRaftTermAndIndex, RaftProposalRejection> {
         let mut state = self.state.lock();
-        if let Some(why) = state.closed_reason {
-            return Err(why);
+        if let Some(rejection) = state.closed_reason {
+            return Err(rejection);
         }
-        if !fits(state.term, state.next_index) {
+        if !is_expected(state.term, state.next_index) {
             return Err(RaftProposalRejection::NotLeader);
         }
         if phy_offset.saturating_sub(state.committed_phy_offset) > self.max_uncommitted_bytes {
             return Err(RaftProposalRejection::Full);
         }
+
         let term = state.term;
         let index = state.next_index;
         state.next_index += 1;
-        let must_wake_driver = state.entries_for_raft_thread.is_empty();
+        let must_wake_raft_thread = state.entries_for_raft_thread.is_empty();
         state.entries_for_raft_thread.push(RaftEntryDescriptor {
             index,
             term,
@@ -119,14 +119,15 @@ impl RaftProposalIndexAssigner {
             frame_len: len,
             kind,
         });
+
         Ok(AssignedRaftTermAndIndex {
             term,
             index,
-            must_wake_raft_thread: must_wake_driver,
+            must_wake_raft_thread,
         })
     }
 
-    /// Whether a frame would get an index now. A sender is refused early with it, outside the
+    /// Checks whether the gate is open, so that a send request can be rejected early, outside the
     /// append lock.
     pub fn check(&self) -> Result<(), RaftProposalRejection> {
         self.state.lock().closed_reason.map_or(Ok(()), Err)
@@ -137,8 +138,8 @@ impl RaftProposalIndexAssigner {
         !self.state.lock().entries_for_raft_thread.is_empty()
     }
 
-    /// Opens the gate: the next frames are the entries from `next` on, in this term.
-    pub fn open(&self, term: u64, next: u64) {
+    /// Opens the gate for `term`. The next frame gets the index `next_index`.
+    pub fn open(&self, term: u64, next_index: u64) {
         let mut state = self.state.lock();
         debug_assert!(
             state.entries_for_raft_thread.is_empty(),
@@ -146,12 +147,13 @@ impl RaftProposalIndexAssigner {
         );
         state.closed_reason = None;
         state.term = term;
-        state.next_index = next;
+        state.next_index = next_index;
     }
 
-    /// Closes the gate: no frame gets an index any more. Frames that have one can still be taken.
-    pub fn close(&self, why: RaftProposalRejection) {
-        self.state.lock().closed_reason = Some(why);
+    /// Closes the gate, so that further frames are rejected with `rejection`. Frames that already
+    /// have an index can still be taken.
+    pub fn close(&self, rejection: RaftProposalRejection) {
+        self.state.lock().closed_reason = Some(rejection);
     }
 
     /// Takes the frames that got an index, in order. `into` must be empty; the gate keeps its

@@ -11,8 +11,8 @@
 //! implements with its store, and tests with a simulated disk. The functions that append messages
 //! use only [`gate::RaftProposalIndexAssigner`].
 //!
-//! Bytes from the network or the disk are never decoded by the library's own decoders. [`message`]
-//! and [`entry`] have their own ones, with limits.
+//! Bytes from the network or the disk are never decoded by the library's decoders. [`message`] and
+//! [`entry`] have their own decoders, which enforce limits.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -36,7 +36,7 @@ use votes::VoteTally;
 pub const TICK_MS: u64 = 20;
 /// Ticks between two heartbeats: 100 ms.
 pub const HEARTBEAT_TICKS: usize = 5;
-/// The shortest election time-out while no leader is known: 500 ms.
+/// The shortest election timeout while no leader is known: 500 ms.
 pub const LEADERLESS_ELECTION_TICKS: usize = 25;
 /// The most messages with entries that are in flight to one follower.
 pub const MAX_INFLIGHT: usize = 128;
@@ -46,29 +46,33 @@ pub const fn ticks_in(time: Duration) -> u64 {
     time.as_millis() as u64 / TICK_MS
 }
 
-/// What a member needs at its start.
+/// The settings with which a member starts.
 #[derive(Clone, Debug)]
 pub struct RaftSettings {
-    /// The id of this member: K + 1 for `nK`, never 0.
+    /// The id of this member, which is never 0. The member `nK` of `dLegerPeers` has the id K + 1.
     pub id: u64,
-    /// The group as configured in `dLegerPeers`. It counts only until the log has a configuration.
+    /// The group as configured in `dLegerPeers`. It applies only until the log has a configuration.
     pub membership: Membership,
-    /// The preferred leader (`preferredLeaderId`). Another leader transfers the leadership to it.
-    /// The library's priorities are not used: with them a preferred member refuses a candidate with
-    /// a better log, and if the preferred member cannot be elected, no member is.
+    /// The preferred leader (`preferredLeaderId`), to which any other leader transfers the
+    /// leadership.
+    ///
+    /// The library's priorities are not used. With them, a preferred member would reject a
+    /// candidate with a better log, and no member could be elected if the preferred one cannot.
     pub preferred_leader: Option<u64>,
-    /// The shortest time without a message from the leader before a member campaigns; more than
-    /// [`LEADERLESS_ELECTION_TICKS`]. Each election time-out is drawn at random between this and
-    /// twice this. It only matters when a leader is silent, because its machine lost its power or
-    /// the network, or because it gets no CPU time. In the last case an election would only make
-    /// things worse. A process that ends closes its connections, and [`RaftMember::peer_lost`]
+    /// The shortest time without a message from the leader before a member campaigns. It must
+    /// exceed [`LEADERLESS_ELECTION_TICKS`]. Each election timeout is drawn at random between this
+    /// value and twice this value.
+    ///
+    /// The timeout matters only when a leader is silent, because its machine has lost power or the
+    /// network, or because it gets no CPU time. In the last case an election would only make things
+    /// worse. A process that exits closes its connections, and [`RaftMember::peer_lost`] then
     /// starts an election at once.
     pub election_timeout: Duration,
     /// Whether the log may have lost acknowledged entries (the broker's `may_have_lost`).
     pub may_have_lost_entries: bool,
-    /// Wall clock at the start, from which the session gets its number.
+    /// The wall-clock time at startup, from which [`HardState::incarnation`] is derived.
     pub now_ms: u64,
-    /// Seed of the random election time-outs.
+    /// The seed of the random election timeouts.
     pub election_timeout_seed: u64,
 }
 
@@ -79,8 +83,8 @@ pub enum RaftRole {
     Seeking,
     /// The member follows a leader and copies its log.
     Following,
-    /// The member was elected and does not take frames yet, because entries of earlier leaders are
-    /// not committed.
+    /// The member was elected but does not accept frames yet, because entries of earlier leaders
+    /// are not committed.
     Elected,
     /// The member leads. Its gate is open, or paused for a moment.
     Leading,
@@ -105,11 +109,13 @@ pub struct RaftRoleState {
 pub struct RaftCommitWatermark {
     /// The last committed index that this member has.
     pub index: u64,
-    /// Where the frame of that entry ends. The store shows records up to here.
+    /// Where the frame of the last committed entry ends. The store exposes records up to this
+    /// position.
     pub end_phy_offset: u64,
 }
 
-/// What the caller has to do after a call. Fields that are empty need no action.
+/// The actions that the caller must take after calling a [`RaftMember`]. Empty fields need no
+/// action.
 #[derive(Debug, Default)]
 pub struct RaftPendingActions {
     /// Messages to send, each to its `to`, followed by the frames of its entries. They may be lost,
@@ -117,13 +123,13 @@ pub struct RaftPendingActions {
     pub messages: Vec<RaftPeerMessage>,
     /// The new end of the committed part, if it moved.
     pub new_commit: Option<RaftCommitWatermark>,
-    /// The new role, term or leader. The outcome is unknown to senders that are waiting for a
-    /// response in an earlier term.
+    /// The new role, term or leader, if any of them changed. Send requests that are still waiting
+    /// from an earlier term have an unknown outcome.
     pub new_role: Option<RaftRoleState>,
-    /// The log was emptied, and begins where that of the leader does.
+    /// Whether the log was emptied and now starts where the leader's log starts.
     pub was_log_reset: bool,
-    /// The log was cut at this position. Senders that are waiting for later frames get an error, or
-    /// learn that the outcome is unknown.
+    /// The position at which the log was truncated. Send requests that wait for later frames fail,
+    /// or have an unknown outcome.
     pub truncated_phy_offset: Option<u64>,
     /// The new configuration. The caller connects to new members and disconnects removed ones.
     pub new_membership: Option<Membership>,
@@ -136,9 +142,9 @@ pub struct RaftPeerStatus {
     pub id: u64,
     /// Whether the member votes.
     pub voter: bool,
-    /// The last index that is known to agree and to be persisted there.
+    /// The last index that is known to match the leader's log and to be persisted on the member.
     pub match_index: u64,
-    /// Whether a message of the member arrived within an election time-out.
+    /// Whether a message from the member arrived within the last election timeout.
     pub is_recently_active: bool,
     /// Whether the member may vote and acknowledge.
     pub may_vote_and_ack: bool,
@@ -175,23 +181,24 @@ pub struct RaftStatus {
 
 /// The most entries that a member may lack to get the leadership or to become a voter.
 const MAX_LAG_ENTRIES: u64 = 4096;
-/// The hard state is saved again after this many committed entries. A restart reads at most that
-/// many again.
+/// The hard state is saved after this many committed entries, which bounds how many entries a
+/// restart has to reread.
 const SAVE_ENTRIES: u64 = 65_536;
 /// The most uncommitted data that the library accepts. The data of an entry is a small part of its
 /// frame's length, so the limit of the gate is reached long before.
 const MAX_UNCOMMITTED_WEIGHT: u64 = 64 * 1024 * 1024;
-/// The most data of entries in one message and in one round of applying.
+/// The limit on the data of the entries in one message.
 const MAX_MESSAGE_WEIGHT: u64 = 64 * 1024;
+/// The limit on the data of the entries that are applied in one round.
 const MAX_COMMITTED_WEIGHT: u64 = 4 * 1024 * 1024;
 
-/// Why a member cannot start or go on.
+/// Why a member cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftMemberError {
     /// The log or the state file failed.
     #[error("the log of the group failed")]
     Io(#[from] io::Error),
-    /// The state file is gone or does not fit the log.
+    /// The state file is missing or does not match the log, or an invariant is violated.
     #[error("{0}")]
     State(&'static str),
     /// The library reported an error that must not occur.
@@ -199,7 +206,7 @@ pub enum RaftMemberError {
     Raft(#[from] raft::Error),
 }
 
-/// Why the member refuses a request. The member itself continues to work.
+/// Why the member rejects an admin request. The member itself continues to work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.describe(|id| format!("member {id}")))]
 pub enum RaftAdminRequestError {
@@ -228,7 +235,7 @@ pub enum RaftAdminRequestError {
 }
 
 impl RaftAdminRequestError {
-    /// The reason as a sentence, with the name that `name_of` gives a member's id.
+    /// Describes the error in a sentence, using `name_of` to turn a member id into a name.
     pub fn describe(&self, name_of: impl FnOnce(u64) -> String) -> String {
         match *self {
             Self::NotLeader => "this member does not lead the group".to_owned(),
@@ -246,16 +253,31 @@ impl RaftAdminRequestError {
     }
 }
 
+/// One term of this member as the leader.
+#[derive(Clone, Copy)]
+struct Leadership {
+    term: u64,
+    /// The index of the first entry that this member writes in the term.
+    first_index: u64,
+}
+
+/// A `Ready` of the library that has been processed but is not known to be persisted.
+struct UnpersistedReady {
+    number: u64,
+    /// The index that must be persisted for this `Ready`, or 0 if it has no entries.
+    last_index: u64,
+}
+
 /// One member of the group: the library's state machine, and the rules that the library does not
 /// have.
 ///
-/// One thread calls the member. After each call [`RaftMember::take_output`] gives what is left to
-/// do; the log and the state file are written by then.
+/// Only one thread calls the member. When a call returns, the log and the state file have been
+/// written, and [`RaftMember::take_output`] returns the remaining actions.
 pub struct RaftMember<L: RaftEntryLog, F> {
     id: u64,
     raw_node: RawNode<RaftStorage<L>>,
     hard_state_store: F,
-    proposal_sequencer: Arc<RaftProposalIndexAssigner>,
+    gate: Arc<RaftProposalIndexAssigner>,
     pending_actions: RaftPendingActions,
     preferred_leader: Option<u64>,
     election_timeout: Duration,
@@ -263,19 +285,19 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     ticks_since_start: u64,
     /// The commit index in the saved hard state.
     saved_commit_index: u64,
-    /// Readies whose entries are not persisted: number of the ready and its last index.
-    unpersisted_ready_and_last_index: VecDeque<(u64, u64)>,
+    /// The readies whose entries are not persisted yet, oldest first.
+    unpersisted_readies: VecDeque<UnpersistedReady>,
     /// Acknowledgements that are sent when their entries are persisted.
     acks_awaiting_persist: VecDeque<RaftPeerMessage>,
-    /// Frames taken from the gate, and frames that are proposed but not yet adopted.
+    /// A reusable buffer for the frames that are taken from the gate.
     sequenced_entries_buffer: Vec<RaftEntryDescriptor>,
+    /// The frames that have been proposed but not yet adopted by the log.
     entries_being_proposed: VecDeque<RaftEntryDescriptor>,
     /// The membership change that is being proposed. It is written when the library gives it an
     /// index.
     pending_change: Option<RaftMembershipChange>,
-    /// Term of this member's leadership, and the index of its first entry. `None` while it does not
-    /// lead.
-    leader_term_and_first_index: Option<(u64, u64)>,
+    /// `None` while this member is not the leader.
+    leadership: Option<Leadership>,
     /// Whether the gate has been opened in this leadership.
     has_enabled_proposals: bool,
     leader_transfer: Option<LeaderTransferState>,
@@ -285,14 +307,15 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     votes: VoteTally,
     /// The term in which every voter voted for the leader.
     unanimous_election_term: Option<u64>,
-    /// The term in which this member granted its vote since its start, and the candidate.
-    granted_vote_term_and_candidate: Option<(u64, u64)>,
+    /// The term and the candidate of the last vote that this member has granted since its start.
+    granted_vote: Option<(u64, u64)>,
     /// Whether this member knows where its log begins. A member with an empty volume learns it from
     /// the leader.
     knows_log_start: bool,
-    /// A commit index that the leader read after the start of this member, and the term. For a
-    /// member with an empty volume it is the index of an entry that was written after its start.
-    recovery_read_index_and_term: Option<(u64, u64)>,
+    /// The index and term that this member must reach to recover. The index is a commit index that
+    /// the leader read after this member started. For a member with an empty volume, it is the
+    /// index of an entry that was written after this member started.
+    recovery_target: Option<(u64, u64)>,
     read_index_request_tick: u64,
     /// The tick at which the last message of each other member arrived.
     last_heard_tick_by_peer: BTreeMap<u64, u64>,
@@ -304,8 +327,8 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     incarnation_by_peer: BTreeMap<u64, u64>,
     /// Sessions of followers whose progress was already reset.
     rejoined_incarnation_by_peer: BTreeMap<u64, u64>,
-    /// For each member with an empty volume: its session, and the index of an entry that is newer
-    /// than its start.
+    /// For each member with an empty volume: its incarnation, and the index of an entry that was
+    /// written after that member started.
     catch_up_target_by_empty_peer: BTreeMap<u64, (u64, u64)>,
     /// Other members that reported that they may not vote or acknowledge.
     recovering_peers: BTreeSet<u64>,
@@ -313,14 +336,17 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     peers_ineligible_to_lead: BTreeSet<u64>,
     /// Whether this member is about to stop.
     is_stopping: bool,
-    /// The log counts as full before this tick.
+    /// The log is considered full until this tick.
     log_full_until_tick: u64,
-    /// The last persisted index, and the last tick at which it moved or was the end of the log.
-    last_persisted_index_and_tick: (u64, u64),
+    /// The persisted index of the log at the last tick.
+    last_persisted_index: u64,
+    /// The last tick at which the persisted index moved or was at the end of the log.
+    last_persist_progress_tick: u64,
     /// The tick since which this member must not lead.
     ineligible_to_lead_since_tick: Option<u64>,
-    /// The current election time-out in ticks, and the term and role for which it was drawn.
+    /// The current election timeout in ticks.
     random_election_timeout_ticks: usize,
+    /// The term, role and leader for which the current election timeout was drawn.
     state_at_last_timeout_draw: (u64, StateRole, u64),
     rng_state: u64,
 }
@@ -335,48 +361,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         mut hard_state_store: F,
         gate: Arc<RaftProposalIndexAssigner>,
     ) -> Result<Self, RaftMemberError> {
-        let base = log.base();
-        let mut hard = match saved {
-            Some(saved) => saved,
-            None if log.last_index() == 0 => HardState {
-                term: 0,
-                vote: 0,
-                commit: 0,
-                data_loss_state: RaftMemberDataLossState::Empty,
-                incarnation: 0,
-                memberships_by_start_index: vec![(0, settings.membership.clone())],
-            },
-            None => {
-                return Err(RaftMemberError::State(
-                    "the log has entries but its state file is gone: empty the volume, and the member rejoins",
-                ));
-            }
-        };
-        if hard.conf_at(base.index).is_none() {
-            return Err(RaftMemberError::State(
-                "the state file is older than the log's beginning",
-            ));
-        }
-        if settings.may_have_lost_entries || hard.commit > log.last_index() {
-            hard.data_loss_state = hard.data_loss_state.max(RaftMemberDataLossState::LostTail);
-        }
-        // The number of the session grows also when the clock was set back.
-        hard.incarnation = hard.incarnation.saturating_add(1).max(settings.now_ms);
-        hard.commit = hard.commit.clamp(base.index, log.last_index());
-        if log
-            .term(log.last_index())
-            .is_none_or(|last| last > hard.term)
-        {
-            return Err(RaftMemberError::State(
-                "the log is newer than its state file",
-            ));
-        }
-        hard_state_store.save(&hard)?;
+        let hard_state = initial_hard_state(&settings, saved, &log)?;
+        hard_state_store.save(&hard_state)?;
+
         let config = raft::Config {
             id: settings.id,
             election_tick: ticks_in(settings.election_timeout) as usize,
             heartbeat_tick: HEARTBEAT_TICKS,
-            applied: hard.commit,
+            applied: hard_state.commit,
             max_size_per_msg: MAX_MESSAGE_WEIGHT,
             max_inflight_msgs: MAX_INFLIGHT,
             check_quorum: true,
@@ -386,31 +378,33 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             max_committed_size_per_ready: MAX_COMMITTED_WEIGHT,
             ..raft::Config::default()
         };
-        let knows_log_base =
-            hard.data_loss_state != RaftMemberDataLossState::Empty || log.last_index() > 0;
-        let reported_commit = watermark(&log, hard.commit).ok_or(RaftMemberError::State(
+
+        let knows_log_start =
+            hard_state.data_loss_state != RaftMemberDataLossState::Empty || log.last_index() > 0;
+        let reported_commit = watermark(&log, hard_state.commit).ok_or(RaftMemberError::State(
             "the last committed entry cannot be read",
         ))?;
-        let saved_commit = hard.commit;
-        let term = hard.term;
+        let saved_commit = hard_state.commit;
+        let term = hard_state.term;
+
         gate.close(RaftProposalRejection::NotLeader);
-        let storage = RaftStorage::new(log, hard)?;
+        let storage = RaftStorage::new(log, hard_state)?;
         let mut member = Self {
             id: settings.id,
             raw_node: RawNode::new(&config, storage, &logger())?,
             hard_state_store,
-            proposal_sequencer: gate,
+            gate,
             pending_actions: RaftPendingActions::default(),
             preferred_leader: settings.preferred_leader,
             election_timeout: settings.election_timeout,
             ticks_since_start: 0,
             saved_commit_index: saved_commit,
-            unpersisted_ready_and_last_index: VecDeque::new(),
+            unpersisted_readies: VecDeque::new(),
             acks_awaiting_persist: VecDeque::new(),
             sequenced_entries_buffer: Vec::new(),
             entries_being_proposed: VecDeque::new(),
             pending_change: None,
-            leader_term_and_first_index: None,
+            leadership: None,
             has_enabled_proposals: false,
             leader_transfer: None,
             next_leader_transfer_tick: 0,
@@ -422,9 +416,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             reported_commit,
             votes: VoteTally::default(),
             unanimous_election_term: None,
-            granted_vote_term_and_candidate: None,
-            knows_log_start: knows_log_base,
-            recovery_read_index_and_term: None,
+            granted_vote: None,
+            knows_log_start,
+            recovery_target: None,
             read_index_request_tick: 0,
             last_heard_tick_by_peer: BTreeMap::new(),
             peers_owing_heartbeat_response: BTreeSet::new(),
@@ -436,7 +430,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             peers_ineligible_to_lead: BTreeSet::new(),
             is_stopping: false,
             log_full_until_tick: 0,
-            last_persisted_index_and_tick: (0, 0),
+            last_persisted_index: 0,
+            last_persist_progress_tick: 0,
             ineligible_to_lead_since_tick: None,
             random_election_timeout_ticks: 0,
             state_at_last_timeout_draw: (0, StateRole::Leader, 0),
@@ -447,7 +442,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(member)
     }
 
-    /// Takes what the caller has to do since the last call.
+    /// Takes the actions that have accumulated since the last call.
     pub fn take_output(&mut self) -> RaftPendingActions {
         std::mem::take(&mut self.pending_actions)
     }
@@ -457,7 +452,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &self.raw_node.store().log
     }
 
-    /// The log, for retention. After its base moved, the caller calls [`RaftMember::compacted`].
+    /// Gives retention access to the log. After moving the log's base, the caller must call
+    /// [`RaftMember::compacted`].
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.raw_node.mut_store().log
     }
@@ -467,8 +463,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &self.raw_node.store().hard_state
     }
 
-    /// The last index that may be the first entry behind deleted segments. Entries up to here are
-    /// not cut and written elsewhere.
+    /// Returns the highest index that retention may make the first entry of the log. Entries up to
+    /// this index are never truncated and rewritten elsewhere.
     pub fn compactable(&self) -> u64 {
         self.raw_node
             .raft
@@ -481,13 +477,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub fn compacted(&mut self) -> Result<(), RaftMemberError> {
         let base = self.log().base().index;
         debug_assert!(base <= self.raw_node.raft.raft_log.applied);
-        let hard = &mut self.raw_node.mut_store().hard_state;
-        let needed = hard
+        let hard_state = &mut self.raw_node.mut_store().hard_state;
+        let obsolete_count = hard_state
             .memberships_by_start_index
-            .partition_point(|(from, _)| *from <= base)
+            .partition_point(|(start_index, _)| *start_index <= base)
             .saturating_sub(1);
-        if needed > 0 {
-            hard.memberships_by_start_index.drain(..needed);
+        if obsolete_count > 0 {
+            hard_state
+                .memberships_by_start_index
+                .drain(..obsolete_count);
             self.save()?;
         }
         Ok(())
@@ -496,110 +494,138 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Advances the time by one tick ([`TICK_MS`]).
     pub fn tick(&mut self) -> Result<(), RaftMemberError> {
         self.ticks_since_start += 1;
-        self.watch_progress();
-        let held_back = self.is_held_back();
+
+        self.track_persistence();
+        let must_not_campaign = self.must_not_campaign();
         let raft = &mut self.raw_node.raft;
-        let leads = raft.state == StateRole::Leader;
-        let about_to_campaign =
-            !leads && raft.election_elapsed + 1 >= self.random_election_timeout_ticks;
-        let fired = if about_to_campaign && held_back {
-            // The lease of the old leader must end all the same.
+        let is_leader = raft.state == StateRole::Leader;
+        let is_about_to_campaign =
+            !is_leader && raft.election_elapsed + 1 >= self.random_election_timeout_ticks;
+        let has_timer_fired = if is_about_to_campaign && must_not_campaign {
+            // Skip the library's tick, but count the time: the old leader's lease must still
+            // expire.
             raft.election_elapsed += 1;
             if self.is_stopping {
-                // It would otherwise stay, to forward requests to that leader.
+                // Forget the leader, or this member would delay its stop to forward requests to it.
                 raft.leader_id = raft::INVALID_ID;
             }
             false
         } else {
-            self.raw_node.tick() && !leads
+            self.raw_node.tick() && !is_leader
         };
-        self.randomize_election_timeout(fired);
+
+        self.randomize_election_timeout(has_timer_fired);
         self.advance(None)?;
         self.step_down_without_recovered_quorum()?;
         self.step_down_if_ineligible()?;
         self.follow_up()?;
+
         if self.raw_node.raft.raft_log.applied >= self.saved_commit_index + SAVE_ENTRIES {
             self.save()?;
         }
         Ok(())
     }
 
-    /// Handles a message and the frames of its entries, which follow each other. A message that no
-    /// correct member sends is dropped, as if it had been lost.
-    pub fn step(&mut self, mut m: RaftPeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
-        if m.to == self.id && m.from != self.id && m.to_incarnation > self.session() {
-            self.bump_session(m.to_incarnation)?;
+    /// Handles a message from a peer. `frames` holds the concatenated frames of its entries. A
+    /// message that no correct member would send is dropped, as if it had been lost.
+    pub fn step(
+        &mut self,
+        mut message: RaftPeerMessage,
+        frames: &[u8],
+    ) -> Result<(), RaftMemberError> {
+        if message.to == self.id
+            && message.from != self.id
+            && message.to_incarnation > self.incarnation()
+        {
+            self.bump_incarnation(message.to_incarnation)?;
         }
-        // Earlier failures have only delayed something.
+
+        // Earlier read errors have only caused delays, so discard them.
         let _ = self.raw_node.store().take_read_error();
-        if !self.admit(&mut m, frames) {
+        if !self.admit(&mut message, frames) {
             return Ok(());
         }
-        if m.kind == RaftPeerMessageType::Append && self.contradicts(&m)? {
+        if message.kind == RaftPeerMessageType::Append
+            && self.leader_lacks_committed_entry(&message)?
+        {
             return Err(RaftMemberError::State(
                 "this member has committed entries that its group does not have, as after a restore from another backup: \
                  empty its volume, and it copies the group's log",
             ));
         }
-        let is_to_leader =
-            self.leader_term_and_first_index.is_some() && m.term == self.raw_node.raft.term;
-        match m.kind {
-            RaftPeerMessageType::Rejoin => self.rejoin(&m)?,
+
+        let is_to_leader = self.leadership.is_some() && message.term == self.raw_node.raft.term;
+        match message.kind {
+            RaftPeerMessageType::Rejoin => self.handle_rejoin(&message)?,
             RaftPeerMessageType::RejoinResponse => {
-                if m.context == self.rejoin_context() && m.term == self.raw_node.raft.term {
-                    self.recovery_read_index_and_term = Some((m.index, m.term));
+                if message.context == self.rejoin_context()
+                    && message.term == self.raw_node.raft.term
+                {
+                    self.recovery_target = Some((message.index, message.term));
                 }
             }
             RaftPeerMessageType::Snapshot
-                if m.snapshot
+                if message
+                    .snapshot
                     .as_ref()
                     .is_some_and(|s| s.compaction_point.index == 0) =>
             {
-                self.place(&m)?;
+                self.adopt_first_membership(&message)?;
             }
             RaftPeerMessageType::VoteResponse | RaftPeerMessageType::PreVoteResponse
-                if !m.reject =>
+                if !message.reject =>
             {
-                self.count_vote(m)?
+                self.count_vote(message)?
             }
             RaftPeerMessageType::HeartbeatResponse if is_to_leader => {
-                self.step_heartbeat_response(to_raft(m, &[], None))?;
+                self.step_heartbeat_response(to_raft(message, &[], None))?;
             }
             RaftPeerMessageType::AppendResponse if is_to_leader => {
-                self.limit_inflight(m.from);
-                self.step_raft(to_raft(m, &[], None))?;
+                self.limit_inflight(message.from);
+                self.step_raft(to_raft(message, &[], None))?;
             }
-            _ => {
-                let staged = std::mem::take(&mut m.entries);
-                let heard = m.kind == RaftPeerMessageType::Heartbeat
-                    || m.kind == RaftPeerMessageType::Append;
-                let from = m.from;
-                let term = m.term;
-                let all_voted = m.elected_unanimously;
-                let snapshot = m.snapshot.take();
-                let compares_logs = (m.kind == RaftPeerMessageType::Append || snapshot.is_some())
-                    && term >= self.raw_node.raft.term;
-                self.step_raft(to_raft(m, &staged, snapshot.as_deref()))?;
-                if compares_logs {
-                    // After a failed read the library would drop acknowledged entries.
-                    self.raw_node.store().take_read_error()?;
-                }
-                if heard && all_voted && term == self.raw_node.raft.term {
-                    self.unanimous_election_term = Some(term);
-                }
-                self.advance(Some(ReceivedRaftEntries {
-                    entries: &staged,
-                    frames,
-                    snapshot: snapshot.as_deref(),
-                }))?;
-                if heard && from == self.raw_node.raft.leader_id {
-                    self.request_rejoin();
-                }
-            }
+            _ => self.step_and_advance(message, frames)?,
         }
+
         self.randomize_election_timeout(false);
         self.advance(None)?;
         self.follow_up()
+    }
+
+    /// Passes a message to the library, and writes the entries or the snapshot that it accepts.
+    #[inline]
+    fn step_and_advance(
+        &mut self,
+        mut message: RaftPeerMessage,
+        frames: &[u8],
+    ) -> Result<(), RaftMemberError> {
+        let entries = std::mem::take(&mut message.entries);
+        let snapshot = message.snapshot.take();
+        let from = message.from;
+        let term = message.term;
+        let is_append = message.kind == RaftPeerMessageType::Append;
+        let is_leader_message = is_append || message.kind == RaftPeerMessageType::Heartbeat;
+        let was_elected_unanimously = message.elected_unanimously;
+        let compares_logs = (is_append || snapshot.is_some()) && term >= self.raw_node.raft.term;
+
+        self.step_raft(to_raft(message, &entries, snapshot.as_deref()))?;
+        if compares_logs {
+            // After a failed read the library would drop acknowledged entries.
+            self.raw_node.store().take_read_error()?;
+        }
+        if is_leader_message && was_elected_unanimously && term == self.raw_node.raft.term {
+            self.unanimous_election_term = Some(term);
+        }
+
+        self.advance(Some(ReceivedRaftEntries {
+            entries: &entries,
+            frames,
+            snapshot: snapshot.as_deref(),
+        }))?;
+        if is_leader_message && from == self.raw_node.raft.leader_id {
+            self.request_rejoin();
+        }
+        Ok(())
     }
 
     /// Tells the member that [`RaftEntryLog::persisted`] may have moved.
@@ -612,23 +638,22 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub fn status(&self) -> RaftStatus {
         let raft = &self.raw_node.raft;
         let store = self.raw_node.store();
+
         let mut peers: Vec<RaftPeerStatus> = Vec::new();
-        if self.leader_term_and_first_index.is_some() {
-            peers.extend(
-                raft.prs()
-                    .iter()
-                    .filter(|&(&id, _)| id != self.id)
-                    .map(|(&id, p)| RaftPeerStatus {
-                        id,
-                        voter: raft.prs().conf().voters().contains(id),
-                        match_index: p.matched,
-                        is_recently_active: self.active(id),
-                        may_vote_and_ack: !self.recovering_peers.contains(&id),
-                        may_lead: !self.peers_ineligible_to_lead.contains(&id),
-                    }),
-            );
-            peers.sort_unstable_by_key(|m| m.id);
+        if self.leadership.is_some() {
+            peers.extend(raft.prs().iter().filter(|&(&id, _)| id != self.id).map(
+                |(&id, progress)| RaftPeerStatus {
+                    id,
+                    voter: raft.prs().conf().voters().contains(id),
+                    match_index: progress.matched,
+                    is_recently_active: self.is_active(id),
+                    may_vote_and_ack: !self.recovering_peers.contains(&id),
+                    may_lead: !self.peers_ineligible_to_lead.contains(&id),
+                },
+            ));
+            peers.sort_unstable_by_key(|peer| peer.id);
         }
+
         RaftStatus {
             id: self.id,
             role: self.role(),
@@ -653,7 +678,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     pub fn role(&self) -> RaftRoleState {
         let raft = &self.raw_node.raft;
         let leader = (raft.leader_id != 0).then_some(raft.leader_id);
-        let role = match (self.leader_term_and_first_index, leader) {
+        let role = match (self.leadership, leader) {
             (Some(_), _) if self.has_enabled_proposals => RaftRole::Leading,
             (Some(_), _) => RaftRole::Elected,
             _ if self.knows_log_start && !self.conf().contains(self.id) => RaftRole::Removed,
@@ -671,20 +696,21 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         ticks_in(self.election_timeout)
     }
 
-    /// Whether a message of this member arrived within an election time-out.
-    fn active(&self, id: u64) -> bool {
+    /// Whether a message from the member `id` arrived within the last election timeout.
+    fn is_active(&self, id: u64) -> bool {
         let since = self.ticks_since_start.saturating_sub(self.election_ticks());
         self.last_heard_tick_by_peer
             .get(&id)
-            .is_some_and(|&at| at >= since)
+            .is_some_and(|&tick| tick >= since)
     }
 
-    fn standing(&self) -> RaftMemberDataLossState {
+    fn data_loss_state(&self) -> RaftMemberDataLossState {
         self.raw_node.store().hard_state.data_loss_state
     }
 
-    fn sound(&self) -> bool {
-        self.standing() == RaftMemberDataLossState::Recovered
+    /// Whether this member may vote and acknowledge.
+    fn is_recovered(&self) -> bool {
+        self.data_loss_state() == RaftMemberDataLossState::Recovered
     }
 
     /// Saves the hard state: term, vote and commit index are durable when this returns.
@@ -693,16 +719,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let term = raft.term;
         let vote = raft.vote;
         let applied = raft.raft_log.applied;
-        let hard = &mut self.raw_node.mut_store().hard_state;
-        hard.term = term;
-        hard.vote = vote;
-        hard.commit = hard.commit.max(applied);
-        self.saved_commit_index = hard.commit;
-        self.hard_state_store.save(hard)?;
+        let hard_state = &mut self.raw_node.mut_store().hard_state;
+        hard_state.term = term;
+        hard_state.vote = vote;
+        hard_state.commit = hard_state.commit.max(applied);
+        self.saved_commit_index = hard_state.commit;
+        self.hard_state_store.save(hard_state)?;
         Ok(())
     }
 
-    fn random(&mut self) -> u64 {
+    /// Returns the next number of a SplitMix64 generator.
+    fn next_random(&mut self) -> u64 {
         self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -710,207 +737,264 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         z ^ (z >> 31)
     }
 
-    /// Hands a message to the library. For some messages it returns an error that only means that
-    /// they were dropped.
-    fn step_raft(&mut self, m: Message) -> Result<(), RaftMemberError> {
-        match self.raw_node.step(m) {
+    /// Passes a message to the library, ignoring the errors that only mean that the message was
+    /// dropped.
+    fn step_raft(&mut self, message: Message) -> Result<(), RaftMemberError> {
+        match self.raw_node.step(message) {
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
             Err(e) => Err(e.into()),
         }
     }
 
-    fn session(&self) -> u64 {
+    fn incarnation(&self) -> u64 {
         self.raw_node.store().hard_state.incarnation
     }
 
     fn open_gate(&mut self) {
         let next = self.log().last_index() + 1;
-        self.proposal_sequencer
-            .committed(self.reported_commit.end_phy_offset);
-        self.proposal_sequencer.open(self.raw_node.raft.term, next);
+        self.gate.committed(self.reported_commit.end_phy_offset);
+        self.gate.open(self.raw_node.raft.term, next);
     }
 
-    /// Carries out everything that the library has ready, in the order that Raft demands: state,
-    /// log, then messages.
+    /// Processes everything that the library has ready, in the order that Raft requires: the hard
+    /// state, then the log, then the messages. `received` holds the entries and the snapshot of the
+    /// message that is being handled, if any.
     fn advance(
         &mut self,
-        mut staged: Option<ReceivedRaftEntries<'_>>,
+        mut received: Option<ReceivedRaftEntries<'_>>,
     ) -> Result<(), RaftMemberError> {
         self.advance_persisted();
         while self.raw_node.has_ready() {
             let mut ready = self.raw_node.ready();
             self.randomize_election_timeout(false);
             self.check_leadership()?;
-            if let Some(hard) = ready.hs() {
+
+            if let Some(hard_state) = ready.hs() {
                 let saved = &self.raw_node.store().hard_state;
-                if hard.term != saved.term || hard.vote != saved.vote {
+                if hard_state.term != saved.term || hard_state.vote != saved.vote {
                     self.save()?;
                 }
             }
-            let began_anew = !ready.snapshot().is_empty();
-            if began_anew {
-                let snapshot = staged
-                    .as_ref()
-                    .and_then(|s| s.snapshot)
-                    .ok_or(RaftMemberError::State("a snapshot came from nowhere"))?;
-                self.begin_anew(snapshot)?;
+
+            let has_snapshot = !ready.snapshot().is_empty();
+            if has_snapshot {
+                let snapshot =
+                    received
+                        .as_ref()
+                        .and_then(|s| s.snapshot)
+                        .ok_or(RaftMemberError::State(
+                            "raft accepted a snapshot that was not received",
+                        ))?;
+                self.install_snapshot(snapshot)?;
             }
+
             let entries = ready.take_entries();
+            let mut last_index = 0;
             if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
-                self.write(first.index, &entries, staged.take())?;
-                self.unpersisted_ready_and_last_index
-                    .push_back((ready.number(), last.index));
-            } else {
-                self.unpersisted_ready_and_last_index
-                    .push_back((ready.number(), 0));
+                self.write_entries(first.index, &entries, received.take())?;
+                last_index = last.index;
             }
+            self.unpersisted_readies.push_back(UnpersistedReady {
+                number: ready.number(),
+                last_index,
+            });
+
             let mut messages = ready.take_messages();
             messages.append(&mut ready.take_persisted_messages());
-            let committed = ready.take_committed_entries();
+            let committed_entries = ready.take_committed_entries();
             self.raw_node.advance_append_async(ready);
-            if began_anew {
+            if has_snapshot {
                 self.advance_persisted();
                 let base = self.log().base().index;
                 self.raw_node.advance_apply_to(base);
             }
+
             self.check_recovery()?;
-            for m in messages {
-                self.send_raft_message(m);
+            for message in messages {
+                self.send_raft_message(message);
             }
-            self.apply(&committed)?;
+            self.apply(&committed_entries)?;
             self.advance_persisted();
         }
+
         self.report_changes();
         Ok(())
     }
 
-    /// Tells the library which readies are persisted, and sends the acknowledgements that were
-    /// waiting for it.
+    /// Tells the library which readies are persisted, and sends the acknowledgements whose entries
+    /// are now persisted.
     fn advance_persisted(&mut self) {
-        let persisted = self.log().persisted();
-        let mut number = None;
-        while let Some(&(n, last)) = self.unpersisted_ready_and_last_index.front() {
-            if last > persisted {
+        let persisted_index = self.log().persisted();
+        let mut last_persisted_ready = None;
+        while let Some(ready) = self.unpersisted_readies.front() {
+            if ready.last_index > persisted_index {
                 break;
             }
-            number = Some(n);
-            self.unpersisted_ready_and_last_index.pop_front();
+            last_persisted_ready = Some(ready.number);
+            self.unpersisted_readies.pop_front();
         }
-        if let Some(number) = number {
+        if let Some(number) = last_persisted_ready {
             self.raw_node.on_persist_ready(number);
         }
-        // Acknowledgements are nearly in index order; one queued behind a higher index waits until
-        // that index is on disk.
+
+        // Acknowledgements are nearly in index order. One that is queued after a higher index waits
+        // until that index is persisted.
         while self
             .acks_awaiting_persist
             .front()
-            .is_some_and(|m| m.index <= persisted)
+            .is_some_and(|ack| ack.index <= persisted_index)
         {
-            if let Some(m) = self.acks_awaiting_persist.pop_front() {
-                self.send(m);
+            if let Some(ack) = self.acks_awaiting_persist.pop_front() {
+                self.send(ack);
             }
         }
     }
 
-    /// Follows a change of the leadership. The gate is open only to the leader of the term.
+    /// Reacts if this member has lost or gained the leadership. The gate is open only while the
+    /// member leads the current term.
     fn check_leadership(&mut self) -> Result<(), RaftMemberError> {
         let raft = &self.raw_node.raft;
-        let leads = raft.state == StateRole::Leader;
-        if let Some((term, _)) = self.leader_term_and_first_index
-            && (!leads || raft.term != term)
+        let is_leader = raft.state == StateRole::Leader;
+        if let Some(leadership) = self.leadership
+            && (!is_leader || raft.term != leadership.term)
         {
-            self.leader_term_and_first_index = None;
-            self.has_enabled_proposals = false;
-            self.leader_transfer = None;
-            self.peers_owing_heartbeat_response.clear();
-            self.rejoined_incarnation_by_peer.clear();
-            self.catch_up_target_by_empty_peer.clear();
-            self.proposal_sequencer
-                .close(RaftProposalRejection::NotLeader);
-            let proposed: Vec<RaftEntryDescriptor> =
-                self.entries_being_proposed.drain(..).collect();
-            self.drop_frames(&proposed)?;
+            self.end_leadership()?;
         }
-        if leads && self.leader_term_and_first_index.is_none() {
-            // The leader's first entry follows everything in its log.
-            self.leader_term_and_first_index =
-                Some((self.raw_node.raft.term, self.log().last_index() + 1));
-            (
-                self.next_leader_transfer_tick,
-                self.ineligible_to_lead_since_tick,
-            ) = match self.ineligible_to_lead_since_tick {
-                None => (self.ticks_since_start + FIRST_OFFER_TICKS, None),
-                // It was elected although it must not lead, mostly because no other member could
-                // be.
-                Some(_) => (self.ticks_since_start, Some(self.ticks_since_start)),
-            };
-            if self.raw_node.raft.prs().is_singleton() {
-                self.unanimous_election_term = Some(self.raw_node.raft.term);
-            }
-            if !self.sound() {
-                // A member that may not acknowledge is elected only if all voters voted for it, so
-                // no member has more entries.
-                self.recover()?;
-            }
+        if is_leader && self.leadership.is_none() {
+            self.begin_leadership()?;
         }
         Ok(())
     }
 
-    /// Ends every call: standing, gate and leadership transfer.
+    /// Clears the leader's state, closes the gate, and drops the frames that did not become entries.
+    fn end_leadership(&mut self) -> Result<(), RaftMemberError> {
+        self.leadership = None;
+        self.has_enabled_proposals = false;
+        self.leader_transfer = None;
+        self.peers_owing_heartbeat_response.clear();
+        self.rejoined_incarnation_by_peer.clear();
+        self.catch_up_target_by_empty_peer.clear();
+
+        self.gate.close(RaftProposalRejection::NotLeader);
+        let proposed_frames: Vec<RaftEntryDescriptor> =
+            self.entries_being_proposed.drain(..).collect();
+        self.drop_frames(&proposed_frames)
+    }
+
+    /// Sets up the leader's state after an election. The gate stays closed until the leader's first
+    /// entry is committed.
+    fn begin_leadership(&mut self) -> Result<(), RaftMemberError> {
+        self.leadership = Some(Leadership {
+            term: self.raw_node.raft.term,
+            first_index: self.log().last_index() + 1,
+        });
+
+        if self.ineligible_to_lead_since_tick.is_some() {
+            // This member was elected although it must not lead, usually because no other member
+            // could be. It offers the leadership to another member at once.
+            self.next_leader_transfer_tick = self.ticks_since_start;
+            self.ineligible_to_lead_since_tick = Some(self.ticks_since_start);
+        } else {
+            self.next_leader_transfer_tick = self.ticks_since_start + FIRST_OFFER_TICKS;
+        }
+
+        if self.raw_node.raft.prs().is_singleton() {
+            self.unanimous_election_term = Some(self.raw_node.raft.term);
+        }
+        if !self.is_recovered() {
+            // A member that may not acknowledge is elected only if all voters voted for it, so no
+            // member has more entries.
+            self.recover()?;
+        }
+        Ok(())
+    }
+
+    /// Runs at the end of every call: checks whether this member has recovered, opens the gate of a
+    /// new leader, and drives the leadership transfer.
     fn follow_up(&mut self) -> Result<(), RaftMemberError> {
         self.check_recovery()?;
-        let Some((_, first)) = self.leader_term_and_first_index else {
+        let Some(leadership) = self.leadership else {
             self.report_changes();
             return Ok(());
         };
-        let committed = self.raw_node.raft.raft_log.committed;
-        if !self.has_enabled_proposals && committed >= first {
+
+        // Once the leader's first entry is committed, so are all entries of earlier leaders.
+        let commit_index = self.raw_node.raft.raft_log.committed;
+        if !self.has_enabled_proposals && commit_index >= leadership.first_index {
             self.has_enabled_proposals = true;
             self.report_changes();
             self.open_gate();
         }
+
         match self.leader_transfer {
             Some(LeaderTransferState::Draining { to, until }) => {
-                // Frames that got an index before the gate was closed.
-                self.propose_frames()?;
-                let last = self.raw_node.raft.raft_log.last_index();
-                let matched = self.raw_node.raft.prs().get(to).map_or(0, |p| p.matched);
-                let committed = self.raw_node.raft.raft_log.committed;
-                if self.leader_term_and_first_index.is_some()
-                    && committed == last
-                    && matched == last
-                {
-                    self.raw_node.transfer_leader(to);
-                    let until = self.ticks_since_start + self.takeover_ticks();
-                    self.leader_transfer = Some(LeaderTransferState::Asked { until });
-                    self.advance(None)?;
-                } else if self.ticks_since_start >= until {
-                    self.end_transfer();
-                }
+                self.continue_draining(to, until)?
             }
             Some(LeaderTransferState::Asked { until }) if self.ticks_since_start >= until => {
                 self.end_transfer()
             }
             Some(LeaderTransferState::Asked { .. }) => {}
             None => {
-                let due = self.has_enabled_proposals
-                    && self.ticks_since_start >= self.next_leader_transfer_tick;
-                if let Some(to) = self.transferee().filter(|_| due) {
-                    let taken = self.transfer(to).is_ok();
-                    let again = if taken && self.ineligible_to_lead_since_tick.is_none() {
-                        PREFER_TICKS
-                    } else {
-                        OFFER_TICKS
-                    };
-                    self.next_leader_transfer_tick = self.ticks_since_start + again;
-                    if taken {
-                        return self.follow_up();
-                    }
+                if self.start_transfer_if_due() {
+                    return self.follow_up();
                 }
             }
         }
+
         self.report_changes();
         Ok(())
+    }
+
+    /// Asks `successor` to take over once all entries are committed and it has them. Gives up the
+    /// transfer at `deadline_tick`.
+    fn continue_draining(
+        &mut self,
+        successor: u64,
+        deadline_tick: u64,
+    ) -> Result<(), RaftMemberError> {
+        // Some frames may have received an index before the gate was closed.
+        self.propose_frames()?;
+
+        let raft = &self.raw_node.raft;
+        let last_index = raft.raft_log.last_index();
+        let match_index = raft
+            .prs()
+            .get(successor)
+            .map_or(0, |progress| progress.matched);
+        let is_drained = raft.raft_log.committed == last_index && match_index == last_index;
+
+        if self.leadership.is_some() && is_drained {
+            self.raw_node.transfer_leader(successor);
+            let until = self.ticks_since_start + self.takeover_ticks();
+            self.leader_transfer = Some(LeaderTransferState::Asked { until });
+            self.advance(None)?;
+        } else if self.ticks_since_start >= deadline_tick {
+            self.end_transfer();
+        }
+        Ok(())
+    }
+
+    /// Offers the leadership to [`Self::transferee`] if an offer is due, and schedules the next
+    /// offer. Returns whether a transfer has started.
+    #[inline]
+    fn start_transfer_if_due(&mut self) -> bool {
+        let is_due =
+            self.has_enabled_proposals && self.ticks_since_start >= self.next_leader_transfer_tick;
+        if !is_due {
+            return false;
+        }
+        let Some(transferee) = self.transferee() else {
+            return false;
+        };
+
+        let has_started = self.transfer(transferee).is_ok();
+        let retry_ticks = if has_started && self.ineligible_to_lead_since_tick.is_none() {
+            PREFER_TICKS
+        } else {
+            OFFER_TICKS
+        };
+        self.next_leader_transfer_tick = self.ticks_since_start + retry_ticks;
+        has_started
     }
 
     /// Reports role and commit index if they changed.
@@ -920,17 +1004,63 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.reported_role = role;
             self.pending_actions.new_role = Some(role);
         }
-        let committed = self.raw_node.raft.raft_log.committed;
+
+        let commit_index = self.raw_node.raft.raft_log.committed;
         // If the entry cannot be read, the next call tries again.
-        if committed > self.reported_commit.index
-            && let Some(now) = watermark(self.log(), committed)
+        if commit_index > self.reported_commit.index
+            && let Some(new_commit) = watermark(self.log(), commit_index)
         {
-            debug_assert!(now.end_phy_offset >= self.reported_commit.end_phy_offset);
-            self.reported_commit = now;
-            self.pending_actions.new_commit = Some(now);
-            self.proposal_sequencer.committed(now.end_phy_offset);
+            debug_assert!(new_commit.end_phy_offset >= self.reported_commit.end_phy_offset);
+            self.reported_commit = new_commit;
+            self.pending_actions.new_commit = Some(new_commit);
+            self.gate.committed(new_commit.end_phy_offset);
         }
     }
+}
+
+/// Returns the hard state for a new session, after checking the saved state against the log.
+fn initial_hard_state(
+    settings: &RaftSettings,
+    saved: Option<HardState>,
+    log: &impl RaftEntryLog,
+) -> Result<HardState, RaftMemberError> {
+    let base = log.base();
+    let mut state = match saved {
+        Some(saved) => saved,
+        None if log.last_index() == 0 => HardState {
+            term: 0,
+            vote: 0,
+            commit: 0,
+            data_loss_state: RaftMemberDataLossState::Empty,
+            incarnation: 0,
+            memberships_by_start_index: vec![(0, settings.membership.clone())],
+        },
+        None => {
+            return Err(RaftMemberError::State(
+                "the log has entries but its state file is gone: empty the volume, and the member rejoins",
+            ));
+        }
+    };
+    if state.conf_at(base.index).is_none() {
+        return Err(RaftMemberError::State(
+            "the state file is older than the log's beginning",
+        ));
+    }
+
+    if settings.may_have_lost_entries || state.commit > log.last_index() {
+        state.data_loss_state = state.data_loss_state.max(RaftMemberDataLossState::LostTail);
+    }
+    // The incarnation grows even if the clock was set back.
+    state.incarnation = state.incarnation.saturating_add(1).max(settings.now_ms);
+    state.commit = state.commit.clamp(base.index, log.last_index());
+
+    let last_term = log.term(log.last_index());
+    if last_term.is_none_or(|term| term > state.term) {
+        return Err(RaftMemberError::State(
+            "the log is newer than its state file",
+        ));
+    }
+    Ok(state)
 }
 
 /// Writes the library's log lines, such as those on elections, to the log of the broker.

@@ -8,10 +8,9 @@ use super::entry::{
     Membership, RaftEntryDescriptor, RaftEntryKind, RaftFieldReader, RaftLogCompactionPoint,
 };
 
-/// The most entries of one message. What fits into [`super::message::APPEND_BYTES`] is usually far
-/// less.
+/// The maximum number of entries in one message. [`APPEND_BYTES`] usually allows far fewer.
 pub const MAX_ENTRIES: usize = 16 * 1024;
-/// Bytes of frames in one message. A message with entries has at least one frame.
+/// The target size of the frames in one message. A larger frame is sent in a message of its own.
 pub const APPEND_BYTES: u64 = 1024 * 1024;
 /// The longest context, in bytes. The receiver sends it back unchanged.
 pub const MAX_CONTEXT: usize = 32;
@@ -35,10 +34,10 @@ pub enum RaftPeerMessageType {
     AppendResponse = 2,
     /// A candidate asks for a vote.
     Vote = 3,
-    /// The response to such a request.
+    /// The response to [`Self::Vote`].
     VoteResponse = 4,
-    /// The leader's log begins behind the end of the follower's log: the follower begins at the
-    /// leader's base.
+    /// The leader's log starts after the end of the follower's log, so the follower restarts its
+    /// log at the leader's base.
     Snapshot = 5,
     /// Heartbeat of a leader.
     Heartbeat = 6,
@@ -48,11 +47,11 @@ pub enum RaftPeerMessageType {
     TimeoutNow = 8,
     /// A member that may not vote or acknowledge reports this, and asks for the commit index.
     Rejoin = 9,
-    /// The commit index at the time of that request.
+    /// The response to [`Self::Rejoin`], with the commit index at the time of the request.
     RejoinResponse = 10,
     /// A candidate asks whether it would get a vote.
     PreVote = 11,
-    /// The response to such a request.
+    /// The response to [`Self::PreVote`].
     PreVoteResponse = 12,
 }
 
@@ -76,13 +75,13 @@ impl RaftPeerMessageType {
     }
 }
 
-/// Where the log of a follower begins again: the base of the leader's log, and the configuration
-/// there.
+/// The point at which a follower restarts its log: the base of the leader's log, and the
+/// configuration at that point.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftSnapshotMetadata {
     /// The point before the leader's first entry.
     pub compaction_point: RaftLogCompactionPoint,
-    /// The configuration in force there.
+    /// The configuration in force at the compaction point.
     pub membership: Membership,
 }
 
@@ -111,9 +110,9 @@ pub struct RaftPeerMessage {
     pub commit: u64,
     /// The term of the entry at the commit index.
     pub commit_term: u64,
-    /// Whether the receiver refuses.
+    /// In a response, whether the request was rejected.
     pub reject: bool,
-    /// After a refusal: the index to try next.
+    /// In a rejection, the index to try next.
     pub reject_hint: u64,
     /// The leader was elected by every voter.
     pub elected_unanimously: bool,
@@ -162,9 +161,9 @@ impl RaftPeerMessage {
         self.entries.iter().map(|e| u64::from(e.frame_len)).sum()
     }
 
-    /// `version type flags from to session to_session term log_term index commit commit_term
-    /// reject_hint context(1 + n) [base(24) conf] count(4) (term(8) position(8) len(4) kind(1))*`,
-    /// big-endian.
+    /// Appends the message in big-endian form: `version type flags from to from_incarnation
+    /// to_incarnation term log_term index commit commit_term reject_hint context(1 + n) [base(24)
+    /// conf] count(4) (term(8) position(8) len(4) kind(1))*`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flags = u8::from(self.reject)
             | u8::from(self.elected_unanimously) << 1
@@ -173,7 +172,8 @@ impl RaftPeerMessage {
             | u8::from(self.snapshot.is_some()) << 4
             | u8::from(self.is_sender_ineligible_to_lead) << 5;
         out.extend_from_slice(&[VERSION, self.kind as u8, flags]);
-        for n in [
+
+        for field in [
             self.from,
             self.to,
             self.from_incarnation,
@@ -185,31 +185,35 @@ impl RaftPeerMessage {
             self.commit_term,
             self.reject_hint,
         ] {
-            out.extend_from_slice(&n.to_be_bytes());
+            out.extend_from_slice(&field.to_be_bytes());
         }
+
         out.push(self.context.len() as u8);
         out.extend_from_slice(&self.context);
+
         if let Some(snapshot) = &self.snapshot {
-            for n in [
+            for field in [
                 snapshot.compaction_point.index,
                 snapshot.compaction_point.term,
                 snapshot.compaction_point.phy_offset,
             ] {
-                out.extend_from_slice(&n.to_be_bytes());
+                out.extend_from_slice(&field.to_be_bytes());
             }
             snapshot.membership.put(out);
         }
+
         out.extend_from_slice(&(self.entries.len() as u32).to_be_bytes());
-        for e in &self.entries {
-            out.extend_from_slice(&e.term.to_be_bytes());
-            out.extend_from_slice(&e.phy_offset.to_be_bytes());
-            out.extend_from_slice(&e.frame_len.to_be_bytes());
-            out.push(e.kind as u8);
+        for entry in &self.entries {
+            out.extend_from_slice(&entry.term.to_be_bytes());
+            out.extend_from_slice(&entry.phy_offset.to_be_bytes());
+            out.extend_from_slice(&entry.frame_len.to_be_bytes());
+            out.push(entry.kind as u8);
         }
     }
 
-    /// `None` for anything that no member sends: unknown versions and types, lists beyond their
-    /// bounds, entries whose terms or positions go back, and surplus bytes.
+    /// Decodes a message. Returns `None` for anything that no member sends: unknown versions and
+    /// types, lists that exceed their limits, entries whose terms or positions decrease, and
+    /// trailing bytes.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut r = RaftFieldReader(bytes);
         if r.u8()? != VERSION {
@@ -220,25 +224,29 @@ impl RaftPeerMessage {
         if flags >= 1 << 6 {
             return None;
         }
-        let mut m = Self::new(kind, r.u64()?, r.u64()?);
-        m.from_incarnation = r.u64()?;
-        m.to_incarnation = r.u64()?;
-        m.term = r.u64()?;
-        m.log_term = r.u64()?;
-        m.index = r.u64()?;
-        m.commit = r.u64()?;
-        m.commit_term = r.u64()?;
-        m.reject_hint = r.u64()?;
-        m.reject = flags & 1 != 0;
-        m.elected_unanimously = flags & 2 != 0;
-        m.is_sender_recovering = flags & 4 != 0;
-        m.sender_started_with_empty_disk = flags & 8 != 0;
-        m.is_sender_ineligible_to_lead = flags & 32 != 0;
-        let context = r.u8()? as usize;
-        if m.from == 0 || m.to == 0 || m.term == 0 || context > MAX_CONTEXT {
+
+        let mut message = Self::new(kind, r.u64()?, r.u64()?);
+        message.from_incarnation = r.u64()?;
+        message.to_incarnation = r.u64()?;
+        message.term = r.u64()?;
+        message.log_term = r.u64()?;
+        message.index = r.u64()?;
+        message.commit = r.u64()?;
+        message.commit_term = r.u64()?;
+        message.reject_hint = r.u64()?;
+
+        message.reject = flags & 1 != 0;
+        message.elected_unanimously = flags & 2 != 0;
+        message.is_sender_recovering = flags & 4 != 0;
+        message.sender_started_with_empty_disk = flags & 8 != 0;
+        message.is_sender_ineligible_to_lead = flags & 32 != 0;
+
+        let context_len = r.u8()? as usize;
+        if message.from == 0 || message.to == 0 || message.term == 0 || context_len > MAX_CONTEXT {
             return None;
         }
-        m.context = r.bytes(context)?.to_vec();
+        message.context = r.bytes(context_len)?.to_vec();
+
         let has_snapshot = flags & 16 != 0;
         if has_snapshot != (kind == RaftPeerMessageType::Snapshot) {
             return None;
@@ -250,48 +258,55 @@ impl RaftPeerMessage {
                 phy_offset: r.u64()?,
             };
             let membership = Membership::take(&mut r)?;
-            m.snapshot = Some(Box::new(RaftSnapshotMetadata {
+            message.snapshot = Some(Box::new(RaftSnapshotMetadata {
                 compaction_point: base,
                 membership,
             }));
         }
-        let count = r.u32()? as usize;
-        if count > MAX_ENTRIES || (count > 0 && kind != RaftPeerMessageType::Append) {
+
+        message.entries = message.decode_entries(&mut r)?;
+        Some(message)
+    }
+
+    /// Decodes and validates the entries of this message, which must fill the rest of `reader`.
+    #[inline]
+    fn decode_entries(&self, reader: &mut RaftFieldReader<'_>) -> Option<Vec<RaftEntryDescriptor>> {
+        let count = reader.u32()? as usize;
+        if count > MAX_ENTRIES || (count > 0 && self.kind != RaftPeerMessageType::Append) {
             return None;
         }
-        if r.0.len() != count * ENTRY_BYTES {
+        if reader.0.len() != count * ENTRY_BYTES {
             return None;
         }
-        m.index.checked_add(count as u64 + 1)?;
-        m.entries.reserve_exact(count);
-        let mut term = m.log_term;
-        let mut end = 0;
-        let mut total = 0_u64;
+        // The indices of the entries must not overflow.
+        self.index.checked_add(count as u64 + 1)?;
+
+        let mut entries = Vec::with_capacity(count);
+        let mut previous_term = self.log_term;
+        let mut previous_end = 0;
+        let mut total_bytes = 0_u64;
         for i in 0..count {
             let entry = RaftEntryDescriptor {
-                index: m.index + 1 + i as u64,
-                term: r.u64()?,
-                phy_offset: r.u64()?,
-                frame_len: r.u32()?,
-                kind: RaftEntryKind::from_u8(r.u8()?)?,
+                index: self.index + 1 + i as u64,
+                term: reader.u64()?,
+                phy_offset: reader.u64()?,
+                frame_len: reader.u32()?,
+                kind: RaftEntryKind::from_u8(reader.u8()?)?,
             };
-            total += u64::from(entry.frame_len);
-            if entry.term < term
-                || entry.term > m.term
-                || entry.frame_len == 0
-                || entry.phy_offset < end
-                || entry
-                    .phy_offset
-                    .checked_add(u64::from(entry.frame_len))
-                    .is_none()
-                || total > MAX_FRAMES
-            {
+            let end = entry.phy_offset.checked_add(u64::from(entry.frame_len))?;
+            total_bytes += u64::from(entry.frame_len);
+
+            let has_valid_term = (previous_term..=self.term).contains(&entry.term);
+            let has_valid_frame = entry.frame_len > 0 && entry.phy_offset >= previous_end;
+            if !has_valid_term || !has_valid_frame || total_bytes > MAX_FRAMES {
                 return None;
             }
-            (term, end) = (entry.term, entry.end());
-            m.entries.push(entry);
+
+            previous_term = entry.term;
+            previous_end = end;
+            entries.push(entry);
         }
-        Some(m)
+        Some(entries)
     }
 }
 

@@ -1,5 +1,5 @@
-//! The log in the form that the library expects: entries with data of their own, which weigh what
-//! their frames weigh.
+//! Presents the log to the library. Each entry gets placeholder data whose length (its weight) is
+//! proportional to the size of its frame.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -14,34 +14,35 @@ use super::message::{APPEND_BYTES, MAX_ENTRIES};
 
 /// One byte of an entry's data stands for this many bytes of its frame.
 const WEIGHT: u32 = 64;
-/// The data of all entries. Nobody reads it; only its length counts toward the library's limits.
+/// The placeholder data of all entries. It is never read; only its length counts toward the
+/// library's limits.
 static WEIGHTS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// The length of the data that an entry gets. The library limits entries by the length of their
 /// data, and the bytes of a frame are not part of that data.
-fn weight(d: &RaftEntryDescriptor) -> usize {
-    match d.kind {
+fn weight(descriptor: &RaftEntryDescriptor) -> usize {
+    match descriptor.kind {
         // The library made these entries and counted them as uncommitted before they had a frame.
         // At their commit it must not subtract more than it has added.
         RaftEntryKind::Empty | RaftEntryKind::Change => 0,
         RaftEntryKind::Records | RaftEntryKind::Tables => {
-            ((d.frame_len / WEIGHT) as usize + 1).min(WEIGHTS.len())
+            ((descriptor.frame_len / WEIGHT) as usize + 1).min(WEIGHTS.len())
         }
     }
 }
 
 /// The library's entry for a frame. Its data is a slice of a static array, so nothing is allocated.
-pub(super) fn to_entry(d: &RaftEntryDescriptor) -> Entry {
+pub(super) fn to_entry(descriptor: &RaftEntryDescriptor) -> Entry {
     Entry {
-        entry_type: match d.kind {
+        entry_type: match descriptor.kind {
             RaftEntryKind::Change => EntryType::EntryConfChange,
             RaftEntryKind::Records | RaftEntryKind::Empty | RaftEntryKind::Tables => {
                 EntryType::EntryNormal
             }
         },
-        index: d.index,
-        term: d.term,
-        data: Bytes::from_static(&WEIGHTS[..weight(d)]),
+        index: descriptor.index,
+        term: descriptor.term,
+        data: Bytes::from_static(&WEIGHTS[..weight(descriptor)]),
         ..Entry::default()
     }
 }
@@ -50,7 +51,8 @@ pub(super) fn to_conf_state(conf: &Membership) -> ConfState {
     (conf.voters.iter().copied(), conf.learners.iter().copied()).into()
 }
 
-/// The kind of an entry up to the last one; `None` if retention has just deleted it.
+/// Returns the kind of the entry at `index`, which must not exceed the last index. Returns `None`
+/// if retention has just deleted the entry.
 fn kind_of(log: &impl RaftEntryLog, index: u64) -> io::Result<Option<RaftEntryKind>> {
     match log.entry(index) {
         None if index > log.base().index => Err(io::Error::other(UnreadableRaftEntryError(index))),
@@ -74,7 +76,7 @@ pub(super) struct RaftStorage<L> {
 }
 
 impl<L: RaftEntryLog> RaftStorage<L> {
-    /// A storage over a log whose entries up to `hard.commit` are applied.
+    /// Creates a storage over a log whose entries up to `hard_state.commit` are applied.
     pub(super) fn new(log: L, hard_state: HardState) -> io::Result<Self> {
         let mut membership_indices = BTreeSet::new();
         for index in hard_state.commit + 1..=log.last_index() {
@@ -90,8 +92,8 @@ impl<L: RaftEntryLog> RaftStorage<L> {
         })
     }
 
-    /// Fails if a read of a term has failed since the last call. The library takes such an entry
-    /// for one of another term (`RaftLog::match_term`).
+    /// Fails if reading a term has failed since the last call. The library mistakes such an entry
+    /// for an entry of another term (`RaftLog::match_term`).
     pub(super) fn take_read_error(&self) -> io::Result<()> {
         match self.unreadable_term_index.take() {
             Some(index) => Err(io::Error::other(UnreadableRaftEntryError(index))),
@@ -99,26 +101,25 @@ impl<L: RaftEntryLog> RaftStorage<L> {
         }
     }
 
-    /// An entry that the library only inspects: index, term and type, which are known even if the
+    /// Returns an entry for the library to inspect. Its index, term and type are known even if its
     /// descriptor cannot be read.
-    fn outline(&self, index: u64) -> Option<Entry> {
-        self.log.entry(index).as_ref().map(to_entry).or_else(|| {
-            let kind = if self.unapplied_conf_change_indices.contains(&index) {
-                RaftEntryKind::Change
-            } else {
-                RaftEntryKind::Records
-            };
-            let term = self.log.term(index)?;
-            let phy_offset = 0;
-            let len = 0;
-            Some(to_entry(&RaftEntryDescriptor {
-                index,
-                term,
-                phy_offset,
-                frame_len: len,
-                kind,
-            }))
-        })
+    fn entry_for_inspection(&self, index: u64) -> Option<Entry> {
+        if let Some(descriptor) = self.log.entry(index) {
+            return Some(to_entry(&descriptor));
+        }
+
+        let kind = if self.unapplied_conf_change_indices.contains(&index) {
+            RaftEntryKind::Change
+        } else {
+            RaftEntryKind::Records
+        };
+        Some(to_entry(&RaftEntryDescriptor {
+            index,
+            term: self.log.term(index)?,
+            phy_offset: 0,
+            frame_len: 0,
+            kind,
+        }))
     }
 }
 
@@ -134,8 +135,8 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         Ok(state)
     }
 
-    /// Gives entries with about [`APPEND_BYTES`] of frames, at least one entry: the library puts
-    /// what it gets here into one message.
+    /// For sending, returns at least one entry and about [`APPEND_BYTES`] of frames, because the
+    /// library puts all returned entries into one message.
     fn entries(
         &self,
         low: u64,
@@ -146,14 +147,16 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         if low <= self.log.base().index {
             return Err(Error::Store(StorageError::Compacted));
         }
+
         let unavailable = Error::Store(StorageError::LogTemporarilyUnavailable);
         if !context.can_async() {
             // The library applies or inspects these entries, and sets no limit of its own.
             return (low..high)
-                .map(|index| self.outline(index))
+                .map(|index| self.entry_for_inspection(index))
                 .collect::<Option<_>>()
                 .ok_or(unavailable);
         }
+
         let mut entries = Vec::with_capacity((high - low).min(1024) as usize);
         let mut bytes = 0;
         for index in low..high {
@@ -190,17 +193,15 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         Ok(self.log.last_index())
     }
 
-    /// Index, term and configuration at the log's beginning. The entries that the log retains
-    /// follow as entries.
+    /// Returns the index, term and configuration at the start of the log. The snapshot has no data,
+    /// because the retained entries are replicated normally afterwards.
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<raft::eraftpb::Snapshot> {
         let base = self.log.base();
-        let Some(conf) = self
-            .hard_state
-            .conf_at(base.index)
-            .filter(|_| base.index > 0)
-        else {
-            return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
+        let conf = match self.hard_state.conf_at(base.index) {
+            Some(conf) if base.index > 0 => conf,
+            _ => return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable)),
         };
+
         let mut snapshot = raft::eraftpb::Snapshot::default();
         let metadata = snapshot.mut_metadata();
         metadata.index = base.index;

@@ -23,8 +23,8 @@ use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
 use crate::tls::{MaybeTlsStream, TlsContext};
 
-/// Longest frame that the client reads. Apache's brokers send whole tables of any length, which
-/// Apache's own clients refuse.
+/// The longest frame that the client reads. Apache brokers send whole tables of any length, even
+/// ones that Apache's own clients reject.
 const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
 
 /// Settings that apply to all connections of a [`RemotingClient`].
@@ -32,8 +32,7 @@ const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
 pub struct ClientConfig {
     /// Limits of each connection for frames, idle time and output.
     pub connection_limits: ServerConfig,
-    /// Limit for opening a connection, including the look-up of the name. Default: 3 s, as
-    /// upstream.
+    /// The timeout for opening a connection, including name resolution. Default: 3 s, as upstream.
     pub connect_timeout: Duration,
     /// See [`set_dead_peer_timeout`]. Default: 20 s, as gRPC's keepalive timeout.
     pub dead_peer_timeout: Duration,
@@ -41,9 +40,10 @@ pub struct ClientConfig {
     pub serialize_type: SerializeType,
     /// Resolves the host names of the addresses that the client connects to.
     pub resolver: HostResolver,
-    /// Source address of connections. Tests and the laptop runner give each node its own.
+    /// The source address of connections. Tests and the laptop runner give each node its own
+    /// address.
     pub source_ip: Option<std::net::IpAddr>,
-    /// Connections use TLS if these settings say so. Default: none.
+    /// The TLS settings, which decide whether connections are encrypted. Default: none.
     pub tls: Option<Arc<TlsContext>>,
     /// The user who signs all requests. Default: none.
     pub credentials: Option<Arc<Credentials>>,
@@ -149,8 +149,8 @@ impl RemotingClient {
         Self::with_transport(config, None)
     }
 
-    /// A client for simulations. It gives each request of [`Self::invoke`] to `transport`, whatever
-    /// its address and time limit, and opens no connection.
+    /// Creates a client for simulations. It opens no connections, and passes each request of
+    /// [`Self::invoke`] to `transport`, ignoring the address and the timeout.
     pub fn in_process(transport: InProcessRequestHandler) -> Self {
         Self::with_transport(ClientConfig::default(), Some(transport))
     }
@@ -168,8 +168,8 @@ impl RemotingClient {
         }
     }
 
-    /// A client with the same settings and connections of its own, whose requests another user
-    /// signs.
+    /// Returns a client with the same settings that signs its requests with `credentials`. It has
+    /// its own connections.
     #[must_use]
     pub fn signed_as(&self, credentials: Option<Arc<Credentials>>) -> Self {
         Self::new(ClientConfig {
@@ -205,7 +205,7 @@ impl RemotingClient {
         credentials.is_some_and(|credentials| credentials.access_key == user)
     }
 
-    /// Sends a request to `address` (`host:port`) and waits for the response. The limit includes
+    /// Sends a request to `address` (`host:port`) and waits for the response. The timeout includes
     /// the time for opening a connection.
     ///
     /// # Errors
@@ -284,22 +284,24 @@ impl RemotingClient {
                 .entry(address.to_owned())
                 .or_default(),
         );
+
         let mut connection = slot.connection.lock().await;
-        if let Some(open) = connection
+        if let Some(open_connection) = connection
             .as_ref()
             .filter(|connection| connection.is_open())
         {
-            return Ok(Arc::clone(open));
+            return Ok(Arc::clone(open_connection));
         }
+
         let stream = self
             .connect(address)
             .await
             .map_err(|error| InvokeError::Connect(address.to_owned(), error))?;
-        let made = self
+        let new_connection = self
             .spawn(stream)
             .map_err(|error| InvokeError::Connect(address.to_owned(), error))?;
-        *connection = Some(Arc::clone(&made));
-        Ok(made)
+        *connection = Some(Arc::clone(&new_connection));
+        Ok(new_connection)
     }
 
     async fn connect(&self, address: &str) -> io::Result<MaybeTlsStream> {
@@ -307,8 +309,9 @@ impl RemotingClient {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let config = &self.inner.config;
+
         let attempt = async {
-            let mut last = None;
+            let mut last_error = None;
             for target in config.resolver.lookup(address).await? {
                 match TcpStream::connect_from(config.source_ip, target).await {
                     Ok(stream) => {
@@ -317,21 +320,24 @@ impl RemotingClient {
                             None => Ok(MaybeTlsStream::Plain(stream)),
                         };
                     }
-                    Err(error) => last = Some(error),
+                    Err(error) => last_error = Some(error),
                 }
             }
-            Err(last.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+            Err(last_error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
         };
+
         match tokio::time::timeout(config.connect_timeout, attempt).await {
             Ok(result) => result,
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
+    /// Spawns the task of a new connection, and returns its handle.
     fn spawn(&self, stream: MaybeTlsStream) -> io::Result<Arc<Connection>> {
         let socket = stream.socket();
         socket.set_nodelay(true)?;
         set_dead_peer_timeout(socket, self.inner.config.dead_peer_timeout);
+
         let limits = &self.inner.config.connection_limits;
         let connection = Connection::new(
             socket.peer_addr()?,
@@ -340,6 +346,7 @@ impl RemotingClient {
             Arc::clone(&self.inner.shared),
             self.inner.config.credentials.clone(),
         );
+
         let config = Arc::clone(&self.inner.config);
         let service = Arc::clone(&self.inner.server_push_service);
         let handle = Arc::clone(&connection);

@@ -1,14 +1,14 @@
 //! A connection: the task that owns the socket, and the handle that other threads use.
 //!
-//! The task reads into a buffer that it reuses, passes every complete frame of a read to the
-//! service, and writes all answers with one call. If another thread sends a frame while the task
-//! sleeps and has no unsent output, that thread writes it directly to the socket. Otherwise, and if
-//! the socket does not accept all of it, the frame goes into the outbox, and the task is woken if
-//! it sleeps.
+//! The task reads into a reused buffer, passes every complete frame of a read to the service, and
+//! writes all responses with one call. If another thread sends a frame while the task sleeps and
+//! has no unsent output, that thread writes it directly to the socket. Otherwise, or if the socket
+//! does not accept the whole frame, the frame goes into the outbox, and the task is woken if it
+//! sleeps.
 //!
-//! Both directions are counted in the process's [`memory::MemoryBudget`]. The task stops reading
-//! while a long frame waits for memory, and while the peer leaves too much output unread. A peer
-//! that holds memory for which others wait, and makes no progress, loses its connection.
+//! Input and output are charged to the process's [`memory::MemoryBudget`]. The task stops reading
+//! while a long frame waits for memory, and while the peer leaves too much output unread. A peer is
+//! disconnected if it makes no progress while it holds memory that others are waiting for.
 
 mod input;
 mod output;
@@ -48,18 +48,19 @@ use crate::log_throttle::LogThrottle;
 use crate::signature::Credentials;
 use crate::tls::{self, MaybeTlsStream};
 
-/// Larger buffers are freed as soon as they are empty.
+/// A buffer with a larger capacity than this is freed as soon as it is empty.
 const MAX_RETAINED_BUFFER: usize = 1024 * 1024;
 
-/// A connection that holds memory of the budget frees its empty buffers in this interval, and
-/// checks the progress of its peer.
+/// How often a connection that holds budgeted memory frees its empty buffers and checks its peer's
+/// progress.
 const MEMORY_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longest plausible frame. If another protocol's text is read as a length, the value is usually
 /// higher.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
-/// In `Connection::request_deferral_us`: the service gets a request that it has deferred.
+/// The value of `Connection::request_deferral_us` while the service handles a request that it had
+/// deferred.
 const RESUMED: u64 = u64::MAX;
 
 /// Why a call of [`Connection::invoke`] has no response.
@@ -81,10 +82,11 @@ pub enum InvokeError {
     TooLong(String, usize),
 }
 
-/// Output of other threads for the connection's task.
+/// The output that other threads have queued for the connection's task.
 struct ConnectionOutbox {
     frames: ConnectionWriteQueue,
-    /// Unsent bytes of the task itself, as it last reported. They count towards the limit.
+    /// The unsent bytes in the task's own write queue, as last reported. They count toward the
+    /// outbox limits.
     write_queue_unsent_bytes: usize,
     /// Set while the task sleeps and has not been woken yet.
     waker: Option<Waker>,
@@ -94,7 +96,7 @@ struct ConnectionOutbox {
     is_first_frame_partly_sent: bool,
     /// Another thread has written to the socket since the task last checked.
     was_written_by_other_thread: bool,
-    /// Somebody waits for [`Connection::outbox_drained`].
+    /// Whether a caller waits for [`Connection::outbox_drained`].
     has_drain_waiter: bool,
 }
 
@@ -117,7 +119,7 @@ impl ConnectionOutbox {
         if self.waker.is_none() || self.write_queue_unsent_bytes > 0 || !self.frames.is_empty() {
             return 0;
         }
-        // The task will get the same error and handle it.
+        // A write error is ignored here, because the task will get the same error and handle it.
         let sent = match &self.socket {
             Some(socket) => socket.try_write(frames).unwrap_or(0),
             None => 0,
@@ -142,7 +144,7 @@ pub(crate) struct StateSharedByConnections {
     /// token.
     stopping: AtomicBool,
     stop: CancellationToken,
-    /// Limits log lines about too long frames.
+    /// Throttles the log lines about oversized frames.
     oversized_frame_log_throttle: Mutex<LogThrottle>,
     /// Limits log lines about refused connections.
     refusal_log_throttle: Mutex<LogThrottle>,
@@ -162,7 +164,7 @@ impl StateSharedByConnections {
         }
     }
 
-    /// Closes all connections, including later ones.
+    /// Closes all connections, including those that are opened later.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         self.stop.cancel();
@@ -221,20 +223,20 @@ pub struct Connection {
     outbox_backpressure_bytes: usize,
     outbox_hard_limit_bytes: usize,
     response_memory: MemoryPool,
-    /// The queue of large responses, see [`Connection::response_turn`].
+    /// Lets large responses take turns; see [`Connection::response_turn`].
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The connection is no longer congested, or it is closed.
+    /// Notified when the connection is no longer congested, or has closed.
     outbox_drained: Notify,
     shared: Arc<StateSharedByConnections>,
     open: AtomicBool,
     outbox: Mutex<ConnectionOutbox>,
     in_flight_request_bytes: AtomicUsize,
-    /// For the request that the service has now: 0, the delay of [`Connection::defer_request`], or
-    /// [`RESUMED`]. Only the connection's task uses it.
+    /// The deferral state of the request that the service is handling: 0 for none, the delay given
+    /// to [`Connection::defer_request`], or [`RESUMED`]. Only the connection's task uses it.
     request_deferral_us: AtomicU64,
     next_opaque: AtomicI32,
     pending_responses: Mutex<HashMap<i32, oneshot::Sender<RemotingCommand>>>,
-    /// The user who signs the requests that are sent here.
+    /// The credentials that sign the requests sent on this connection.
     credentials: Option<Arc<Credentials>>,
     has_peer_certificate: AtomicBool,
     is_peer_identified: AtomicBool,
@@ -243,7 +245,7 @@ pub struct Connection {
     first_request_filter: OnceLock<fn(i32) -> bool>,
 }
 
-/// The right to queue the next large response of a connection. Drop it when that is done.
+/// The right to queue the next large response of a connection. Drop it once the response is queued.
 #[must_use]
 pub struct LargeResponseQueuePermit {
     _guard: OwnedMutexGuard<()>,
@@ -291,7 +293,8 @@ impl Connection {
         })
     }
 
-    /// A new id, for a connection or for another channel to a client that shares their tables.
+    /// Allocates an id for a connection, or for another kind of client channel that is kept in the
+    /// same tables as connections.
     pub fn next_id() -> u64 {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         NEXT_ID.fetch_add(1, Ordering::Relaxed)
@@ -310,8 +313,9 @@ impl Connection {
         }
     }
 
-    /// Notes that the peer has authenticated. From now on its connection is not closed to make room
-    /// for a new one, and its requests do not share their memory with those of unknown peers.
+    /// Records that the peer has authenticated. From now on its connection is not closed to make
+    /// room for a new one, and its requests do not share a memory pool with those of
+    /// unauthenticated peers.
     #[inline]
     pub fn set_identified(&self) {
         self.is_peer_identified.store(true, Ordering::Relaxed);
@@ -322,8 +326,8 @@ impl Connection {
         self.is_peer_identified.load(Ordering::Relaxed)
     }
 
-    /// From now on, requests to the peer name topics and groups without this namespace. The first
-    /// call counts.
+    /// Sets the namespace that is removed from the topics and groups in requests to the peer. Only
+    /// the first call takes effect.
     pub fn set_namespace(&self, namespace: &Namespace) {
         self.namespace.get_or_init(|| namespace.clone());
     }
@@ -349,7 +353,7 @@ impl Connection {
         self.outbox.lock().waker = Some(waker.clone());
     }
 
-    /// Unique in this process; never reused.
+    /// The id of the connection, which is unique in this process and never reused.
     pub fn id(&self) -> u64 {
         self.id
     }
@@ -381,19 +385,20 @@ impl Connection {
         outbox.frames.len() + outbox.write_queue_unsent_bytes
     }
 
-    /// Whether the peer must take some of this much output before it gets more.
+    /// Whether `unsent` bytes of output require backpressure, so that the peer must read some
+    /// before it gets more.
     #[inline]
-    fn is_too_much(&self, unsent: usize) -> bool {
+    fn needs_backpressure(&self, unsent: usize) -> bool {
         unsent > SMALL_BYTES
             && (unsent > self.outbox_backpressure_bytes || self.response_memory.is_under_pressure())
     }
 
-    /// Whether the peer should take some of its output before it gets more.
+    /// Whether so much output is unsent that the peer should read some before it gets more.
     pub fn is_congested(&self) -> bool {
-        self.is_too_much(self.unsent_bytes())
+        self.needs_backpressure(self.unsent_bytes())
     }
 
-    /// Like [`Connection::response_turn`], but `None` instead of a wait.
+    /// Like [`Connection::response_turn`], but returns `None` instead of waiting.
     pub fn try_response_turn(&self) -> Option<LargeResponseQueuePermit> {
         let _guard = Arc::clone(&self.large_response_lock)
             .try_lock_owned()
@@ -402,14 +407,15 @@ impl Connection {
     }
 
     /// Waits until earlier large responses are queued and the connection is not congested, so that
-    /// one peer takes only a little of the budget. `None` if the connection closes.
+    /// one peer takes only a small part of the memory budget. Returns `None` if the connection
+    /// closes.
     pub async fn response_turn(&self) -> Option<LargeResponseQueuePermit> {
         let _guard = Arc::clone(&self.large_response_lock).lock_owned().await;
         while self.is_open() {
             {
                 let mut outbox = self.outbox.lock();
                 outbox.has_drain_waiter =
-                    self.is_too_much(outbox.frames.len() + outbox.write_queue_unsent_bytes);
+                    self.needs_backpressure(outbox.frames.len() + outbox.write_queue_unsent_bytes);
                 if !outbox.has_drain_waiter {
                     return Some(LargeResponseQueuePermit { _guard });
                 }
@@ -419,13 +425,14 @@ impl Connection {
         None
     }
 
-    /// Counts a request whose response has to wait.
+    /// Adds a request whose response has to wait to [`Connection::in_flight`].
     pub fn begin_waiting(&self, bytes: usize) {
         self.in_flight_request_bytes
             .fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Ends the count of [`Connection::begin_waiting`].
+    /// Removes a request that [`Connection::begin_waiting`] has added from
+    /// [`Connection::in_flight`].
     pub fn end_waiting(&self, bytes: usize) {
         self.in_flight_request_bytes
             .fetch_sub(bytes, Ordering::Relaxed);
@@ -440,12 +447,13 @@ impl Connection {
             .store(delay_us as u64, Ordering::Relaxed);
     }
 
-    /// Whether the request that the service has now is one that it has deferred.
+    /// Whether the request that the service is handling was deferred earlier.
     pub fn is_resumed(&self) -> bool {
         self.request_deferral_us.load(Ordering::Relaxed) == RESUMED
     }
 
-    /// Takes back [`Connection::defer_request`], for a request that the service repeats by itself.
+    /// Clears the deferral that [`Connection::defer_request`] has set, and returns its delay. A
+    /// service calls this if it retries the request itself.
     #[inline]
     pub fn take_deferral(&self) -> Option<Duration> {
         let delay_us = self.request_deferral_us.load(Ordering::Relaxed);
@@ -489,11 +497,12 @@ impl Connection {
         }
         outbox.frames.tail.extend_from_slice(rest);
         outbox.frames.count();
-        self.announce(outbox)
+        self.wake_task(outbox)
     }
 
-    /// Queues a frame without copying its body, which must be counted in the budget already, see
-    /// [`memory::MemoryReservation::attach`]. `head` is everything in front of the body.
+    /// Queues a frame without copying its body, which must already be charged to the memory budget
+    /// (see [`memory::MemoryReservation::attach`]). `head` is the part of the frame before the
+    /// body.
     pub fn send_with_body(&self, head: &[u8], body: Bytes) -> bool {
         let mut outbox = self.outbox.lock();
         if !self.is_open() {
@@ -501,12 +510,12 @@ impl Connection {
         }
         outbox.frames.tail.extend_from_slice(head);
         outbox.frames.push(body);
-        self.announce(outbox)
+        self.wake_task(outbox)
     }
 
     /// Like [`Connection::send`], for a response from a connection with a
-    /// [`ServerConfig::forwarded_response_pool`]. A long body is counted already, and is not
-    /// copied.
+    /// [`ServerConfig::forwarded_response_pool`]. A long body is already charged to that pool, and
+    /// is not copied.
     pub fn relay(&self, response: RemotingCommand) -> bool {
         if response.body.len() <= SMALL_BYTES
             || response.is_oneway_response()
@@ -519,24 +528,26 @@ impl Connection {
         self.send_with_body(&head, response.body)
     }
 
-    /// Wakes the task for new frames. Returns false if they were too many.
-    fn announce(&self, mut outbox: runtime::sync::MutexGuard<'_, ConnectionOutbox>) -> bool {
+    /// Wakes the task after frames were queued. If the outbox exceeds its hard limit, closes the
+    /// connection and returns false.
+    fn wake_task(&self, mut outbox: runtime::sync::MutexGuard<'_, ConnectionOutbox>) -> bool {
         let waker = outbox.waker.take();
-        let full =
+        let is_overfull =
             outbox.frames.len() + outbox.write_queue_unsent_bytes > self.outbox_hard_limit_bytes;
         // The task of a closed connection may have emptied the outbox for the last time.
-        if full || !self.is_open() {
+        if is_overfull || !self.is_open() {
             outbox.frames.clear();
         }
         drop(outbox);
-        if full {
+
+        if is_overfull {
             tracing::debug!(peer = %self.peer, "closed a connection whose peer does not read its answers");
             self.open.store(false, Ordering::Release);
         }
         if let Some(waker) = waker {
             waker.wake();
         }
-        !full
+        !is_overfull
     }
 
     /// Sends a request without a response.
@@ -556,17 +567,17 @@ impl Connection {
         mut command: RemotingCommand,
         timeout: Duration,
     ) -> Result<RemotingCommand, InvokeError> {
-        let expected = self.register_pending(&mut command)?;
+        let pending_response = self.register_pending(&mut command)?;
         if !self.send(&command) {
             return Err(InvokeError::Closed(self.peer.to_string()));
         }
         drop(command);
-        expected.response(timeout).await
+        pending_response.response(timeout).await
     }
 
-    /// Prepares a request whose response the caller will wait for. It must be sent afterwards, and
-    /// only if the connection is open: if it closes right before the entry is added, nobody else
-    /// would remove it.
+    /// Prepares a request and registers it as waiting for a response. The caller must then send it,
+    /// and must give up if the connection is closed: an entry that is added just after the close
+    /// would never be failed.
     fn register_pending(
         &self,
         command: &mut RemotingCommand,
@@ -577,6 +588,7 @@ impl Connection {
                 command.body.len(),
             ));
         }
+
         let (sender, receiver) = oneshot::channel();
         self.prepare_request(command);
         self.pending_responses.lock().insert(command.opaque, sender);
@@ -601,12 +613,13 @@ impl Connection {
         self.next_opaque.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Delivers a response to the caller that is waiting for it.
     pub(crate) fn complete(&self, response: RemotingCommand) {
-        let waiting = self.pending_responses.lock().remove(&response.opaque);
-        match waiting {
-            Some(waiting) => {
+        let waiter = self.pending_responses.lock().remove(&response.opaque);
+        match waiter {
+            Some(waiter) => {
                 // The caller may have stopped waiting meanwhile.
-                let _ = waiting.send(response);
+                let _ = waiter.send(response);
             }
             None => {
                 tracing::debug!(peer = %self.peer, opaque = response.opaque, "got an answer without a waiting request");
@@ -619,8 +632,8 @@ impl Connection {
     }
 }
 
-/// A response that is waited for. Its entry is removed when the wait ends for any reason, so that
-/// timeouts do not fill the table.
+/// A response that a caller is waiting for. Dropping it removes its entry from
+/// `Connection::pending_responses`, so that timeouts do not fill that table.
 struct PendingResponse<'a> {
     connection: &'a Connection,
     opaque: i32,
@@ -664,7 +677,7 @@ pub struct RemotingRequestView<'a> {
     pub namespaced: Option<&'a NamespacedRequest<'a>>,
 }
 
-/// What a request was before its names were qualified.
+/// The original form of a request whose names have been qualified.
 #[derive(Debug)]
 pub struct NamespacedRequest<'a> {
     /// The client's namespace, which must be removed from the names in the response.
@@ -674,7 +687,7 @@ pub struct NamespacedRequest<'a> {
 }
 
 impl<'a> RemotingRequestView<'a> {
-    /// The namespace with which its names were qualified.
+    /// The namespace with which the request's names were qualified.
     #[inline]
     pub fn namespace(&self) -> Option<&'a Namespace> {
         self.namespaced.map(|request| &request.namespace)
@@ -694,7 +707,7 @@ impl<'a> RemotingRequestView<'a> {
         )
     }
 
-    /// What is needed to respond after the read buffer is released.
+    /// Returns the fields that are needed to respond after the read buffer is released.
     pub fn reply_key(&self) -> OwnedRequestCorrelationFields {
         OwnedRequestCorrelationFields {
             opaque: self.header.opaque,
@@ -719,12 +732,12 @@ impl RequestCorrelationFields for RemotingRequestView<'_> {
 }
 
 /// Events for which the task waits.
-enum ConnectionTaskWakeEvent {
+enum WakeEvent {
     Received(usize),
     Sent(usize),
     /// There are frames in the outbox, or the connection was closed.
     Outbox,
-    /// The read buffer has got room for a long frame.
+    /// The read buffer has grown to fit a long frame.
     Grown,
     Timer,
     Shutdown,
@@ -752,9 +765,9 @@ pub(crate) async fn run_over<S: RemotingService>(
     }
 }
 
-/// Runs a connection until it ends. The peer, the service, an error, the idle limit or
+/// Runs a connection until it ends. The peer, the service, an error, the idle timeout or
 /// [`StateSharedByConnections::stop`] can end it. After a stop, queued output is still written for
-/// at most `config.linger`.
+/// at most [`ServerConfig::shutdown_linger`].
 pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     connection: &Arc<Connection>,
     io: IO,
@@ -762,11 +775,12 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     service: &S,
 ) {
     service.opened(connection);
-    let mut closing = ConnectionCloseGuard {
+    let mut close_guard = ConnectionCloseGuard {
         connection,
         service,
         state: S::ConnectionState::default(),
     };
+
     let mut task = ConnectionTask {
         connection,
         io,
@@ -786,12 +800,13 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         drain_deadline: None,
         registered_waker: None,
     };
-    let end = task.run(&mut closing.state).await;
-    if let ConnectionCloseReason::Decode(DecodeError::TooLong(length)) = end
+
+    let close_reason = task.run(&mut close_guard.state).await;
+    if let ConnectionCloseReason::Decode(DecodeError::TooLong(length)) = close_reason
         && length < MAX_PLAUSIBLE_FRAME
     {
-        let mut refused = connection.shared.oversized_frame_log_throttle.lock();
-        if refused.record_failure(Instant::now(), "") {
+        let mut throttle = connection.shared.oversized_frame_log_throttle.lock();
+        if throttle.record_failure(Instant::now(), "") {
             tracing::warn!(
                 "{} sent a frame of {length} bytes, but the limit is {}: the connection is closed. An Apache broker with very many topics needs enableSplitRegistration=true",
                 connection.peer,
@@ -799,11 +814,14 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
             );
         }
     }
-    tracing::debug!(peer = %connection.peer, reason = %end, "connection ended");
+    tracing::debug!(peer = %connection.peer, reason = %close_reason, "connection ended");
+
+    // The service still has requests set aside. Close the connection first, then let their timers
+    // run.
     if task.service_timer.is_some() {
         drop(task);
-        let state = std::mem::take(&mut closing.state);
-        drop(closing);
+        let state = std::mem::take(&mut close_guard.state);
+        drop(close_guard);
         Box::pin(run_timers(connection, service, state)).await;
     }
 }
@@ -815,11 +833,11 @@ async fn run_timers<S: RemotingService>(
     mut state: S::ConnectionState,
 ) {
     let mut due_at = Some(Instant::now());
-    while let Some(at) = due_at {
+    while let Some(deadline) = due_at {
         tokio::select! {
             biased;
             () = connection.shared.stopped() => return,
-            () = sleep_until(at) => {}
+            () = sleep_until(deadline) => {}
         }
         let discarded = &mut BytesMut::new();
         service.on_timer(connection, &mut state, discarded);
@@ -897,12 +915,12 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     has_undispatched_frames: bool,
     /// When the service gets the first frame again, see [`Connection::defer_request`].
     request_deferred_until: Option<Instant>,
-    /// [`RemotingService::timer`]
+    /// The last result of [`RemotingService::timer`].
     service_timer: Option<Instant>,
     /// Set during a shutdown: the time until which output is still written.
     drain_deadline: Option<Instant>,
-    /// The waker that the timer and the stop signal will wake. They are asked again only if it
-    /// changes.
+    /// The waker that is registered with the timer and the stop signal. They are polled again only
+    /// if the waker changes or they have fired.
     registered_waker: Option<Waker>,
 }
 
@@ -911,117 +929,156 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let shared = Arc::clone(&self.connection.shared);
         let mut timer = pin!(sleep_until(self.deadline()));
         let mut cancelled = pin!(shared.stop.cancelled());
+
         loop {
             let holds_memory = self.collect_outbox() || self.input.holds_memory();
             if holds_memory && self.next_memory_check_at.is_none() {
                 self.next_memory_check_at = Some(Instant::now() + MEMORY_REVIEW_INTERVAL);
-                timer.as_mut().reset(self.deadline());
-                self.registered_waker = None;
+                self.reset_timer(timer.as_mut());
             }
+
             if !self.connection.is_open() {
                 return ConnectionCloseReason::Closed;
             }
             if self.drain_deadline.is_some() && self.output.is_empty() {
                 return ConnectionCloseReason::Shutdown;
             }
-            if (self.request_deferred_until.is_some() || self.service_timer.is_some())
-                && timer.deadline() != self.deadline()
-            {
-                timer.as_mut().reset(self.deadline());
-                self.registered_waker = None;
+
+            // The service may have set a deadline that the timer does not reflect yet.
+            let has_service_deadline =
+                self.request_deferred_until.is_some() || self.service_timer.is_some();
+            if has_service_deadline && timer.deadline() != self.deadline() {
+                self.reset_timer(timer.as_mut());
             }
+
             let event =
                 std::future::poll_fn(|cx| self.poll_event(cx, timer.as_mut(), cancelled.as_mut()))
                     .await;
             match event {
-                ConnectionTaskWakeEvent::Sent(count) => {
-                    self.output.advance(count);
-                    self.last_active_at = Instant::now();
-                    self.stall_detector.transferred(count);
-                    if self.has_undispatched_frames
-                        && self.request_deferred_until.is_none()
-                        && !self.connection.is_too_much(2 * self.output.len())
-                        && let Err(end) = self.process(local)
-                    {
-                        return end;
+                WakeEvent::Sent(count) => {
+                    if let Err(reason) = self.on_sent(count, local) {
+                        return reason;
                     }
                 }
-                ConnectionTaskWakeEvent::Received(count) => {
-                    self.last_active_at = Instant::now();
-                    self.stall_detector.transferred(count);
-                    // The timer is not polled while there is always something to read.
-                    self.run_service_timer(self.last_active_at, local);
-                    if let Err(end) = self.received(local) {
-                        return end;
+                WakeEvent::Received(count) => {
+                    if let Err(reason) = self.on_received(count, local) {
+                        return reason;
                     }
                 }
-                ConnectionTaskWakeEvent::Outbox | ConnectionTaskWakeEvent::Grown => {}
-                ConnectionTaskWakeEvent::Timer => {
-                    let now = Instant::now();
-                    if self.connection.outbox.lock().take_activity() {
-                        self.last_active_at = now;
+                WakeEvent::Outbox | WakeEvent::Grown => {}
+                WakeEvent::Timer => {
+                    if let Err(reason) = self.on_deadline(local) {
+                        return reason;
                     }
-                    if self.drain_deadline.is_some_and(|until| until <= now) {
-                        return ConnectionCloseReason::Shutdown;
-                    }
-                    self.run_service_timer(now, local);
-                    if self.request_deferred_until.is_some()
-                        && let Err(end) = self.resume(now, local)
-                    {
-                        return end;
-                    }
-                    if !self.has_undispatched_frames
-                        && self
-                            .partial_frame_since
-                            .is_some_and(|since| since + self.config.idle_timeout <= now)
-                    {
-                        return ConnectionCloseReason::SlowFrame;
-                    }
-                    if self.last_active_at + self.config.idle_timeout <= now {
-                        return ConnectionCloseReason::Idle;
-                    }
-                    if let Err(end) = self.review_memory(now) {
-                        return end;
-                    }
-                    let deadline = self.deadline();
-                    timer.as_mut().reset(deadline);
+                    self.reset_timer(timer.as_mut());
+                }
+                WakeEvent::Shutdown => {
+                    let drain_deadline = Instant::now() + self.config.shutdown_linger;
+                    self.drain_deadline = Some(drain_deadline);
+                    timer.as_mut().reset(drain_deadline);
                     self.registered_waker = None;
                 }
-                ConnectionTaskWakeEvent::Shutdown => {
-                    let until = Instant::now() + self.config.shutdown_linger;
-                    self.drain_deadline = Some(until);
-                    timer.as_mut().reset(until);
-                    self.registered_waker = None;
-                }
-                ConnectionTaskWakeEvent::EndOfStream => return ConnectionCloseReason::Peer,
-                ConnectionTaskWakeEvent::Failed(error) => return ConnectionCloseReason::Io(error),
+                WakeEvent::EndOfStream => return ConnectionCloseReason::Peer,
+                WakeEvent::Failed(error) => return ConnectionCloseReason::Io(error),
             }
         }
     }
 
+    /// Removes `count` written bytes from the output, and dispatches the frames that backpressure has
+    /// held back once the output is down to half of its limit.
+    #[inline]
+    fn on_sent(
+        &mut self,
+        count: usize,
+        local: &mut S::ConnectionState,
+    ) -> Result<(), ConnectionCloseReason> {
+        self.output.advance(count);
+        self.last_active_at = Instant::now();
+        self.stall_detector.transferred(count);
+
+        let can_dispatch = self.has_undispatched_frames
+            && self.request_deferred_until.is_none()
+            && !self.connection.needs_backpressure(2 * self.output.len());
+        if can_dispatch {
+            self.dispatch_frames(local)?;
+        }
+        Ok(())
+    }
+
+    /// Dispatches the frames that a read of `count` bytes has completed.
+    #[inline]
+    fn on_received(
+        &mut self,
+        count: usize,
+        local: &mut S::ConnectionState,
+    ) -> Result<(), ConnectionCloseReason> {
+        self.last_active_at = Instant::now();
+        self.stall_detector.transferred(count);
+        // The timer is not polled while there is always something to read.
+        self.run_service_timer(self.last_active_at, local);
+
+        if !self.is_start_checked {
+            self.is_start_checked = self.check_start()?;
+        }
+        self.dispatch_frames(local)
+    }
+
+    /// Runs the work that is due when the timer fires, and enforces the connection's timeouts.
+    fn on_deadline(&mut self, local: &mut S::ConnectionState) -> Result<(), ConnectionCloseReason> {
+        let now = Instant::now();
+        if self.connection.outbox.lock().take_activity() {
+            self.last_active_at = now;
+        }
+        if self.drain_deadline.is_some_and(|deadline| deadline <= now) {
+            return Err(ConnectionCloseReason::Shutdown);
+        }
+
+        self.run_service_timer(now, local);
+        if self.request_deferred_until.is_some() {
+            self.resume(now, local)?;
+        }
+
+        let idle_timeout = self.config.idle_timeout;
+        let is_frame_overdue = !self.has_undispatched_frames
+            && self
+                .partial_frame_since
+                .is_some_and(|since| since + idle_timeout <= now);
+        if is_frame_overdue {
+            return Err(ConnectionCloseReason::SlowFrame);
+        }
+        if self.last_active_at + idle_timeout <= now {
+            return Err(ConnectionCloseReason::Idle);
+        }
+        self.review_memory(now)
+    }
+
+    /// Sets `timer` to [`Self::deadline`], and makes sure that it is polled again.
+    #[inline]
+    fn reset_timer(&mut self, timer: Pin<&mut tokio::time::Sleep>) {
+        timer.reset(self.deadline());
+        self.registered_waker = None;
+    }
+
+    /// Returns when the task's timer must fire next.
     fn deadline(&self) -> Instant {
-        let idle = self.last_active_at + self.config.idle_timeout;
-        let idle = self
-            .next_memory_check_at
-            .map_or(idle, |review| review.min(idle));
-        let own = match (
-            self.drain_deadline,
-            self.request_deferred_until,
-            self.partial_frame_since,
-        ) {
-            (Some(until), ..) => until,
-            (None, Some(until), _) => self
-                .next_memory_check_at
-                .map_or(until, |review| review.min(until)),
-            (None, None, Some(since)) => idle.min(since + self.config.idle_timeout),
-            (None, None, None) => idle,
+        let idle_timeout = self.config.idle_timeout;
+        let connection_deadline = if let Some(drain_deadline) = self.drain_deadline {
+            drain_deadline
+        } else if let Some(resume_at) = self.request_deferred_until {
+            // The timeouts do not apply while a request is deferred.
+            earlier_of(resume_at, self.next_memory_check_at)
+        } else {
+            let idle_deadline = self.last_active_at + idle_timeout;
+            let frame_deadline = self.partial_frame_since.map(|since| since + idle_timeout);
+            let timeout_deadline = earlier_of(idle_deadline, frame_deadline);
+            earlier_of(timeout_deadline, self.next_memory_check_at)
         };
-        self.service_timer.map_or(own, |at| at.min(own))
+        earlier_of(connection_deadline, self.service_timer)
     }
 
     #[inline]
     fn run_service_timer(&mut self, now: Instant, local: &mut S::ConnectionState) {
-        if self.service_timer.is_some_and(|at| at <= now) {
+        if self.service_timer.is_some_and(|deadline| deadline <= now) {
             self.service
                 .on_timer(self.connection, local, &mut self.output.tail);
             self.end_batch(local);
@@ -1035,47 +1092,54 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.service_timer = self.service.timer(local);
     }
 
-    /// Gives the deferred request to the service again, if it is due. Its wait does not count as
-    /// idle time.
+    /// Passes the deferred request to the service again if it is due. The time for which it was
+    /// deferred is not idle time.
     fn resume(
         &mut self,
         now: Instant,
         local: &mut S::ConnectionState,
     ) -> Result<(), ConnectionCloseReason> {
-        (self.last_active_at, self.partial_frame_since) = (now, None);
+        self.last_active_at = now;
+        self.partial_frame_since = None;
         if self
             .request_deferred_until
-            .take_if(|until| *until <= now)
-            .is_none()
+            .is_none_or(|resume_at| resume_at > now)
         {
             return Ok(());
         }
-        let deferral_us = &self.connection.request_deferral_us;
-        deferral_us.store(RESUMED, Ordering::Relaxed);
-        self.process(local)
+
+        self.request_deferred_until = None;
+        self.connection
+            .request_deferral_us
+            .store(RESUMED, Ordering::Relaxed);
+        self.dispatch_frames(local)
     }
 
     /// Frees empty buffers, and gives up on a peer that keeps others waiting for memory.
     fn review_memory(&mut self, now: Instant) -> Result<(), ConnectionCloseReason> {
         if self
             .next_memory_check_at
-            .take_if(|due| *due <= now)
-            .is_none()
+            .is_none_or(|check_at| check_at > now)
         {
             return Ok(());
         }
+        self.next_memory_check_at = None;
+
         self.input.release_spare();
         self.output.release_spare();
         self.connection.outbox.lock().frames.release_spare();
+
         let responses = &self.connection.response_memory;
-        let held = [
-            // Also for a request that is deferred for long.
+        let pools = [
+            // The input also holds its pool's memory while a request is deferred for a long time.
             self.input.blocked_pool(),
             self.output.holds_memory().then_some(responses),
         ];
-        let mut held = held.into_iter().flatten().peekable();
-        if self.stall_detector.is_stalled(held.peek().is_some(), now)
-            && let Some(pool) = held.find(|pool| pool.is_exhausted())
+        let mut held_pools = pools.into_iter().flatten().peekable();
+        if self
+            .stall_detector
+            .is_stalled(held_pools.peek().is_some(), now)
+            && let Some(pool) = held_pools.find(|pool| pool.is_exhausted())
         {
             pool.count_eviction();
             return Err(ConnectionCloseReason::Stalled);
@@ -1083,86 +1147,104 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         Ok(())
     }
 
-    /// Takes over the output that other threads have queued. Returns whether buffers for output
-    /// hold memory of the budget.
+    /// Moves the output that other threads have queued into the task's write queue. Returns whether
+    /// the output buffers hold budgeted memory.
     fn collect_outbox(&mut self) -> bool {
         self.output.count();
         let mut outbox = self.connection.outbox.lock();
         outbox.waker = None;
+
         if !outbox.frames.is_empty() {
+            // The rest of a partly sent frame must go first, so put the task's own output after it.
             if std::mem::take(&mut outbox.is_first_frame_partly_sent) {
                 outbox.frames.append(&mut self.output);
             }
             self.output.append(&mut outbox.frames);
         }
+
         outbox.write_queue_unsent_bytes = self.output.len();
-        if outbox.has_drain_waiter && !self.connection.is_too_much(outbox.write_queue_unsent_bytes)
+        if outbox.has_drain_waiter
+            && !self
+                .connection
+                .needs_backpressure(outbox.write_queue_unsent_bytes)
         {
             outbox.has_drain_waiter = false;
             self.connection.outbox_drained.notify_one();
         }
+
         self.output.holds_memory() || outbox.frames.holds_memory()
     }
 
+    /// Polls for the next event. Writing has priority over reading, then come the timer, the stop
+    /// signal and the outbox.
     fn poll_event(
         &mut self,
         cx: &mut Context<'_>,
         timer: Pin<&mut tokio::time::Sleep>,
         cancelled: Pin<&mut impl Future<Output = ()>>,
-    ) -> Poll<ConnectionTaskWakeEvent> {
+    ) -> Poll<WakeEvent> {
         if !self.output.is_empty() {
             match Pin::new(&mut self.io).poll_write(cx, self.output.front()) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionTaskWakeEvent::EndOfStream),
-                Poll::Ready(Ok(count)) => return Poll::Ready(ConnectionTaskWakeEvent::Sent(count)),
+                Poll::Ready(Ok(0)) => return Poll::Ready(WakeEvent::EndOfStream),
+                Poll::Ready(Ok(count)) => return Poll::Ready(WakeEvent::Sent(count)),
                 Poll::Ready(Err(error)) => {
-                    return Poll::Ready(ConnectionTaskWakeEvent::Failed(error));
+                    return Poll::Ready(WakeEvent::Failed(error));
                 }
                 Poll::Pending => {}
             }
         }
+
         // If the peer does not read its responses, the task stops reading from it. Further requests
         // then wait in the peer's own socket.
         if self.has_undispatched_frames
             || self.drain_deadline.is_some()
-            || self.connection.is_too_much(self.output.len())
+            || self.connection.needs_backpressure(self.output.len())
         {
             self.input.stop_waiting();
         } else if self.input.is_full() {
             let pool = self.request_pool();
             if self.input.poll_grow(cx, pool).is_ready() {
-                return Poll::Ready(ConnectionTaskWakeEvent::Grown);
+                return Poll::Ready(WakeEvent::Grown);
             }
         } else {
             match poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input.bytes) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionTaskWakeEvent::EndOfStream),
+                Poll::Ready(Ok(0)) => return Poll::Ready(WakeEvent::EndOfStream),
                 Poll::Ready(Ok(count)) => {
-                    return Poll::Ready(ConnectionTaskWakeEvent::Received(count));
+                    return Poll::Ready(WakeEvent::Received(count));
                 }
                 Poll::Ready(Err(error)) => {
-                    return Poll::Ready(ConnectionTaskWakeEvent::Failed(error));
+                    return Poll::Ready(WakeEvent::Failed(error));
                 }
                 Poll::Pending => {}
             }
         }
-        let armed = self
+
+        // To save work, the timer and the stop signal are polled only if they have fired or lack
+        // the current waker.
+        let is_waker_registered = self
             .registered_waker
             .as_ref()
             .is_some_and(|waker| waker.will_wake(cx.waker()));
-        if (!armed || timer.is_elapsed()) && timer.poll(cx).is_ready() {
-            return Poll::Ready(ConnectionTaskWakeEvent::Timer);
+        if (!is_waker_registered || timer.is_elapsed()) && timer.poll(cx).is_ready() {
+            return Poll::Ready(WakeEvent::Timer);
         }
-        let stopping = self.connection.shared.stopping.load(Ordering::Acquire);
-        if self.drain_deadline.is_none() && (!armed || stopping) && cancelled.poll(cx).is_ready() {
-            return Poll::Ready(ConnectionTaskWakeEvent::Shutdown);
+        let is_stopping = self.connection.shared.stopping.load(Ordering::Acquire);
+        if self.drain_deadline.is_none()
+            && (!is_waker_registered || is_stopping)
+            && cancelled.poll(cx).is_ready()
+        {
+            return Poll::Ready(WakeEvent::Shutdown);
         }
-        // Without budget the timer has kept no waker; tokio polls this task again.
-        if !armed && tokio::task::coop::has_budget_remaining() {
+        // If tokio's cooperative budget is exhausted, the timer has not stored the waker. Tokio
+        // polls this task again in that case.
+        if !is_waker_registered && tokio::task::coop::has_budget_remaining() {
             self.registered_waker = Some(cx.waker().clone());
         }
+
         // This comes last, so that the task asks to be woken only if there is nothing left to do.
         let mut outbox = self.connection.outbox.lock();
         if !outbox.frames.is_empty() || !self.connection.is_open() {
-            return Poll::Ready(ConnectionTaskWakeEvent::Outbox);
+            return Poll::Ready(WakeEvent::Outbox);
         }
         match &mut outbox.waker {
             Some(waker) => waker.clone_from(cx.waker()),
@@ -1177,13 +1259,6 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         } else {
             &self.config.memory.requests
         }
-    }
-
-    fn received(&mut self, local: &mut S::ConnectionState) -> Result<(), ConnectionCloseReason> {
-        if !self.is_start_checked {
-            self.is_start_checked = self.check_start()?;
-        }
-        self.process(local)
     }
 
     /// Checks the first bytes of the connection. Returns false if it needs more of them.
@@ -1203,8 +1278,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             return Ok(false);
         };
         let (format, header, _) = split_frame(frame).map_err(ConnectionCloseReason::Decode)?;
-        let mut strict = Vec::new();
-        let header = RemotingHeaderView::parse_dialect(format, header, &mut strict);
+        let mut strict_json = Vec::new();
+        let header = RemotingHeaderView::parse_dialect(format, header, &mut strict_json);
         if header.is_ok_and(|header| is_admitted(header.code)) {
             return Ok(true);
         }
@@ -1216,39 +1291,51 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
     /// Handles the complete frames in the buffer, and then the end of the batch. If there is too
     /// much unsent output, the other frames wait until it is written.
-    fn process(&mut self, local: &mut S::ConnectionState) -> Result<(), ConnectionCloseReason> {
-        let mut done = 0;
+    fn dispatch_frames(
+        &mut self,
+        local: &mut S::ConnectionState,
+    ) -> Result<(), ConnectionCloseReason> {
+        let mut consumed_bytes = 0;
         self.has_undispatched_frames = false;
-        let end = loop {
-            if self.connection.is_too_much(self.output.len()) {
+
+        let result = loop {
+            if self.connection.needs_backpressure(self.output.len()) {
                 self.has_undispatched_frames = true;
                 break Ok(());
             }
-            match self.frame(done, local) {
+            match self.dispatch_frame(consumed_bytes, local) {
                 Ok(0) => break Ok(()),
-                Ok(length) => done += length,
+                Ok(length) => consumed_bytes += length,
                 Err(error) => break Err(ConnectionCloseReason::Decode(error)),
             }
         };
-        if done > 0 {
+
+        if consumed_bytes > 0 {
             self.end_batch(local);
             if !self.config.requires_authentication {
                 self.connection.set_identified();
             }
-            self.input.consume(done, self.request_pool());
+            self.input.consume(consumed_bytes, self.request_pool());
         }
+
+        // Track since when the first frame in the buffer has been incomplete.
         if self.input.bytes.is_empty() {
             self.partial_frame_since = None;
-        } else if done > 0 || self.partial_frame_since.is_none() {
+        } else if consumed_bytes > 0 || self.partial_frame_since.is_none() {
             self.partial_frame_since = Some(self.last_active_at);
         }
-        end
+        result
     }
 
-    /// Handles the frame at `at` and returns its length; 0 if it is incomplete or deferred, or
-    /// has left the buffer.
-    fn frame(&mut self, at: usize, local: &mut S::ConnectionState) -> Result<usize, DecodeError> {
-        let Some((length, rest)) = self.input.bytes[at..].split_first_chunk() else {
+    /// Handles the frame that starts at `offset` in the read buffer, and returns the number of
+    /// bytes to consume. Returns 0 if the frame is incomplete or deferred, or has been moved out of
+    /// the buffer.
+    fn dispatch_frame(
+        &mut self,
+        offset: usize,
+        local: &mut S::ConnectionState,
+    ) -> Result<usize, DecodeError> {
+        let Some((length, rest)) = self.input.bytes[offset..].split_first_chunk() else {
             return Ok(0);
         };
         let length = u32::from_be_bytes(*length) as usize;
@@ -1258,16 +1345,19 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let Some(frame) = rest.get(..length) else {
             return Ok(0);
         };
+
         let (serialize_type, header, body) = split_frame(frame)?;
-        let mut strict = Vec::new();
+        let mut strict_json = Vec::new();
         let header = self
             .header_cache
-            .parse(serialize_type, header, &mut strict)?;
+            .parse(serialize_type, header, &mut strict_json)?;
+
+        // A response goes to the caller that is waiting for it, not to the service.
         if header.is_response() {
             let mut response = RemotingCommand::from_view(&header, serialize_type, Bytes::new());
             if self.input.is_relayed() {
-                let start = 4 + length - body.len();
-                response.body = self.input.take().slice(start..);
+                let body_start = 4 + length - body.len();
+                response.body = self.input.take().slice(body_start..);
                 self.connection.complete(response);
                 return Ok(0);
             }
@@ -1275,6 +1365,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             self.connection.complete(response);
             return Ok(4 + length);
         }
+
         let request = RemotingRequestView {
             header,
             body,
@@ -1283,13 +1374,14 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             received: self.last_active_at,
             namespaced: None,
         };
-        let answered_from = self.output.tail.len();
+        let response_start = self.output.tail.len();
         self.service
             .request(self.connection, local, request, &mut self.output.tail);
         if header.is_oneway() {
             // A oneway request is never answered, whatever the handler wrote.
-            self.output.tail.truncate(answered_from);
+            self.output.tail.truncate(response_start);
         }
+
         if let Some(delay) = self.connection.take_deferral() {
             self.request_deferred_until = Some(Instant::now() + delay);
             self.has_undispatched_frames = true;
@@ -1297,6 +1389,12 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
         Ok(4 + length)
     }
+}
+
+/// Returns `deadline`, or `other` if that is set and earlier.
+#[inline]
+fn earlier_of(deadline: Instant, other: Option<Instant>) -> Instant {
+    other.map_or(deadline, |other| other.min(deadline))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Reads random bytes as what a peer sends before it is authenticated. The fuzzer in `tests/fuzz/`
-//! calls these functions without limit, the tests below a limited number of times.
+//! Fuzz targets for the input that a peer can send before it is authenticated. The fuzzer in
+//! `tests/fuzz/` calls these functions indefinitely, and the tests below call them a limited number
+//! of times.
 
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -10,7 +11,7 @@ use protocol::{RemotingCommand, RemotingHeaderCache, RemotingHeaderView, Seriali
 use crate::proxy_protocol::{read_v1, read_v2};
 use crate::signature::{RequestSignatureFields, SigningKey};
 
-/// A header of the PROXY protocol is read or refused, without a wait for more than it has.
+/// Checks that a PROXY protocol header is parsed or rejected without waiting for more input.
 pub fn proxy_header(bytes: &[u8]) {
     let mut text = bytes;
     let mut binary = bytes;
@@ -19,7 +20,7 @@ pub fn proxy_header(bytes: &[u8]) {
     assert!(pin!(read_v2(&mut binary)).poll(context).is_ready());
 }
 
-/// No header is signed by a secret that its sender does not know.
+/// Checks that no header passes as signed with a secret that its sender does not know.
 pub fn signed_request(bytes: &[u8]) {
     for kind in [SerializeType::Json, SerializeType::RocketMq] {
         if let Ok(header) = RemotingHeaderView::parse(kind, bytes) {
@@ -30,7 +31,8 @@ pub fn signed_request(bytes: &[u8]) {
     }
 }
 
-/// Each line is a header. It reads the same with the cache, whatever the cache has seen before.
+/// Treats each line as a header, and checks that the cache parses it like the uncached parser,
+/// whatever the cache has seen before.
 pub fn header_cache(bytes: &[u8]) {
     let kind = SerializeType::Json;
     let mut cache = RemotingHeaderCache::default();

@@ -1,9 +1,9 @@
 //! Probes and metrics over HTTP.
 //!
-//! They have a thread and a runtime of their own, so that `/livez` is answered in time even if the
+//! The server has its own thread and runtime, so that `/livez` responds in time even if the
 //! broker's threads are busy or its disk hangs. [`HealthCheck`] provides the content of the
-//! responses. Only its metrics may block. [`serve_requests`] gives other HTTP servers the same
-//! limits.
+//! responses; only [`HealthCheck::metrics`] may block. [`serve_requests`] applies the same limits
+//! to other HTTP servers.
 
 use std::convert::Infallible;
 use std::io;
@@ -40,11 +40,11 @@ const MAX_HEADER_BYTES: usize = 64 * 1024;
 /// Pause after a failed accept, for example when the process has no more file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// At the end, metrics that are being collected get this time. A disk that hangs must not keep the
-/// process alive.
+/// How long shutdown waits for a metrics collection that is in progress. A hanging disk must not
+/// keep the process alive.
 const METRICS_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The paths that are missing without the port, for messages.
+/// The paths that this server serves, for warnings about an unavailable port.
 const SERVED_PATHS: &str = "/livez, /readyz, /startupz and /metrics";
 
 /// The port of a `Host` header that has none.
@@ -88,15 +88,15 @@ pub trait HealthCheck: Send + Sync + 'static {
     ///
     /// The reason why startup is not complete.
     fn started(&self) -> Result<(), HealthProbeFailure>;
-    /// Metrics in OpenMetrics format. This may block; it has a thread of its own, and is called
-    /// once at a time.
+    /// Returns the metrics in OpenMetrics format. This may block: it runs on a separate thread, and
+    /// calls never overlap.
     fn metrics(&self) -> String;
 }
 
 /// Answers `GET /readyz` at a port that otherwise serves remoting.
 pub trait ReadinessProbe: std::fmt::Debug + Send + Sync + 'static {
-    /// `endpoint` is the `host:port` by which `client` has reached the port, according to the
-    /// header `Host`. Remoting has no such header.
+    /// The readiness probe. `endpoint` is the `host:port` through which `client` reached the port,
+    /// taken from the `Host` header. Remoting requests have no such header.
     ///
     /// # Errors
     ///
@@ -114,14 +114,16 @@ pub(crate) async fn serve_readiness(stream: TcpStream, client: IpAddr, probe: &d
         };
         std::future::ready(Ok::<_, Infallible>(response))
     };
-    let served = connection_builder()
+
+    let connection = connection_builder()
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service_fn(respond));
-    if let Err(error) = served.await {
+    if let Err(error) = connection.await {
         tracing::debug!(%error, "HTTP connection ended");
     }
 }
 
+/// Returns the `host:port` in the request's `Host` header.
 fn endpoint(request: &Request<Incoming>) -> Option<String> {
     let authority = Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok()?;
     let port = authority.port_u16().unwrap_or(DEFAULT_HTTP_PORT);
@@ -175,43 +177,47 @@ pub fn serve(
     start(listener, address, health, false)
 }
 
-/// The same for the default port. RocketMQ's own servers have no such port, so it must not disturb
-/// others. If the port is in use, nothing is served. If another server of ours is configured to use
-/// the port, it gets it, even later.
+/// Like [`serve`], but for a port that is only the default and was not configured.
+///
+/// RocketMQ's own servers have no such port, so it must not get in the way of other programs. If
+/// the port is in use, this returns `None`. If another of our servers is configured to use the
+/// port, now or later, the port is released to that server.
 pub fn serve_on_default_port(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
 ) -> Option<HealthAndMetricsHttpServer> {
-    let started = listen::bind_if_free(address)
-        .and_then(|(listener, address)| start(listener, address, health, true));
-    started
+    listen::bind_if_free(address)
+    .and_then(|(listener, address)| start(listener, address, health, true))
         .inspect_err(|error| {
             tracing::warn!(
-                "{SERVED_PATHS} are not available, because port {} cannot be used ({error}). Set httpPort to another port, or to 0 for none",
+                "{SERVED_PATHS} are not available, because port {} cannot be used ({error}). Set httpPort to another port, or to 0 to disable them",
                 address.port()
             );
         })
         .ok()
 }
 
+/// Starts the server's thread. If `is_releasable`, another local server may request the port.
 fn start(
     listener: runtime::net::UnregisteredTcpListener,
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
-    gives_way: bool,
+    is_releasable: bool,
 ) -> io::Result<HealthAndMetricsHttpServer> {
     let runtime = runtime::task::current_thread_runtime()?;
     let shutdown = CancellationToken::new();
-    let stop = shutdown.clone();
+    let thread_shutdown = shutdown.clone();
+
     let thread = runtime::thread::spawn("http", move || {
         runtime.block_on(async {
-            let given_up = gives_way.then(PortReleaseRequestHandler::default);
-            if let Err(error) = accept_loop(listener, health, stop, given_up).await {
+            let port_release = is_releasable.then(PortRelease::default);
+            if let Err(error) = accept_loop(listener, health, thread_shutdown, port_release).await {
                 tracing::error!(%error, "HTTP server failed");
             }
         });
         runtime.shutdown_timeout(METRICS_SHUTDOWN_TIMEOUT);
     })?;
+
     Ok(HealthAndMetricsHttpServer {
         address,
         shutdown,
@@ -221,13 +227,13 @@ fn start(
 
 /// Handles requests to release a default port.
 #[derive(Clone, Default)]
-struct PortReleaseRequestHandler {
+struct PortRelease {
     release_requested: CancellationToken,
     port_closed: CancellationToken,
 }
 
-impl PortReleaseRequestHandler {
-    /// Answers when the port is free.
+impl PortRelease {
+    /// Asks the accept loop to close the port, and responds once it is closed.
     async fn release(&self) -> Response<Full<Bytes>> {
         self.release_requested.cancel();
         self.port_closed.cancelled().await;
@@ -235,53 +241,67 @@ impl PortReleaseRequestHandler {
     }
 }
 
+/// Serves connections until `shutdown`, or until the port is released through `port_release`.
 async fn accept_loop(
     listener: runtime::net::UnregisteredTcpListener,
     health: Arc<dyn HealthCheck>,
     shutdown: CancellationToken,
-    given_up: Option<PortReleaseRequestHandler>,
+    port_release: Option<PortRelease>,
 ) -> io::Result<()> {
     let listener = listener.register()?;
     let port = listener.local_addr()?.port();
     let max_connections = runtime::descriptors::reserved_connections(MAX_CONNECTIONS);
     let mut connections = HttpConnectionSet::new(max_connections);
     let collector = Arc::new(Semaphore::new(1));
-    let asked = given_up
+    let release_requested = port_release
         .as_ref()
-        .map(|g| g.release_requested.clone())
+        .map(|release| release.release_requested.clone())
         .unwrap_or_default();
+
     loop {
-        tokio::select! {
+        let (stream, peer) = tokio::select! {
             biased;
             () = shutdown.cancelled() => return Ok(()),
-            () = asked.cancelled() => break,
-            (stream, peer) = connections.accept(&listener) => {
-                let health = Arc::clone(&health);
-                let collector = Arc::clone(&collector);
-                // Only programs on this machine can need the port.
-                let local = stream.local_addr().is_ok_and(|own| own.ip() == peer.ip());
-                let given_up = given_up.clone().filter(|_| local);
-                connections.spawn(stream, peer, move |request| {
-                    let release = given_up.clone().filter(|_| request.method().as_str() == listen::RELEASE);
-                    let health = Arc::clone(&health);
-                    let collector = Arc::clone(&collector);
-                    async move {
-                        Ok(match release {
-                            Some(given_up) => given_up.release().await,
-                            None => handle_request(&request, health, collector).await,
-                        })
-                    }
-                });
+            () = release_requested.cancelled() => break,
+            accepted = connections.accept(&listener) => accepted,
+        };
+
+        // Only programs on this machine can need the port.
+        let is_local = stream
+            .local_addr()
+            .is_ok_and(|local| local.ip() == peer.ip());
+        let permitted_release = if is_local { port_release.clone() } else { None };
+
+        let health = Arc::clone(&health);
+        let collector = Arc::clone(&collector);
+        connections.spawn(stream, peer, move |request| {
+            let is_release = request.method().as_str() == listen::RELEASE;
+            let release = if is_release {
+                permitted_release.clone()
+            } else {
+                None
+            };
+            let health = Arc::clone(&health);
+            let collector = Arc::clone(&collector);
+            async move {
+                Ok(match release {
+                    Some(release) => release.release().await,
+                    None => handle_request(&request, health, collector).await,
+                })
             }
-        }
+        });
     }
+
+    // Close the port before telling the other server that it is free.
     drop(listener);
     tracing::warn!(
         "{SERVED_PATHS} are no longer available: another server on this machine is configured to use port {port}. Set httpPort to another port"
     );
-    if let Some(given_up) = given_up {
-        given_up.port_closed.cancel();
+    if let Some(release) = port_release {
+        release.port_closed.cancel();
     }
+
+    // Let the open connections finish, including the one that requested the release.
     tokio::select! {
         () = shutdown.cancelled() => {}
         () = async { while connections.tasks.join_next().await.is_some() {} } => {}
@@ -289,9 +309,11 @@ async fn accept_loop(
     Ok(())
 }
 
-/// Serves HTTP/1 until the future is dropped, which closes all connections. Headers have a limit of
-/// bytes and time; `respond` must limit the bodies that it reads. A connection beyond
-/// `max_connections` replaces the oldest one of the host that has the most.
+/// Serves HTTP/1 until the future is dropped, which closes all connections.
+///
+/// The size of request headers and the time to send them are limited; `respond` must limit the
+/// bodies that it reads. A connection beyond `max_connections` replaces the oldest connection of
+/// the host with the most connections.
 pub async fn serve_requests<F, B>(
     listener: TcpListener,
     max_connections: usize,
@@ -313,7 +335,7 @@ where
 struct HttpConnectionSet {
     max_connections: usize,
     tasks: JoinSet<()>,
-    /// Oldest first.
+    /// The peer's address and the task of each connection, oldest first.
     open_connections: Vec<(IpAddr, AbortHandle)>,
 }
 
@@ -327,7 +349,7 @@ impl HttpConnectionSet {
     }
 
     async fn accept(&mut self, listener: &TcpListener) -> (TcpStream, SocketAddr) {
-        // Serve the last connection before later ones can replace it.
+        // Let the task of the previous connection run before newer connections can replace it.
         tokio::task::yield_now().await;
         loop {
             tokio::select! {
@@ -354,31 +376,37 @@ impl HttpConnectionSet {
         B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
     {
         self.make_room();
-        let served =
+
+        let connection =
             connection_builder().serve_connection(TokioIo::new(stream), service_fn(respond));
         let task = runtime::task::spawn_in(&mut self.tasks, async move {
-            if let Err(error) = served.await {
+            if let Err(error) = connection.await {
                 tracing::debug!(%error, "HTTP connection ended");
             }
         });
         self.open_connections.push((peer.ip(), task));
     }
 
-    /// At the limit, closes the oldest connection of the host that has the most.
+    /// If the limit is reached, closes the oldest connection of the host with the most connections.
     fn make_room(&mut self) {
         let open = &mut self.open_connections;
         open.retain(|(_, task)| !task.is_finished());
-        let of_same_host = |at: &usize| open.iter().filter(|(ip, _)| *ip == open[*at].0).count();
-        if open.len() >= self.max_connections
-            && let Some(oldest) = (0..open.len()).rev().max_by_key(of_same_host)
-        {
+        if open.len() < self.max_connections {
+            return;
+        }
+
+        let connections_of_host =
+            |index: &usize| open.iter().filter(|(ip, _)| *ip == open[*index].0).count();
+        // `max_by_key` returns the last maximum, so search from newest to oldest.
+        let oldest = (0..open.len()).rev().max_by_key(connections_of_host);
+        if let Some(oldest) = oldest {
             open.remove(oldest).1.abort();
         }
     }
 }
 
-/// Collects the metrics on a thread that may block, when nobody else does. If the client gives up,
-/// the permit stays taken until the thread is done.
+/// Collects the metrics on a blocking thread, one collection at a time. If the client disconnects,
+/// the permit is held until the thread finishes.
 async fn metrics(health: Arc<dyn HealthCheck>, collector: Arc<Semaphore>) -> Option<String> {
     let permit = collector.acquire_owned().await.ok()?;
     let collect = move || {
@@ -396,6 +424,7 @@ async fn handle_request(
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return text(StatusCode::METHOD_NOT_ALLOWED, String::new(), PLAIN);
     }
+
     let verdict = match request.uri().path() {
         "/livez" => health.live(),
         "/readyz" => health.ready(),
@@ -411,12 +440,12 @@ async fn handle_request(
     probe_response(verdict)
 }
 
-fn text(status: StatusCode, text: String, kind: &'static str) -> Response<Full<Bytes>> {
+fn text(status: StatusCode, text: String, content_type: &'static str) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
     response
         .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
@@ -476,7 +505,7 @@ mod tests {
         (status, body)
     }
 
-    /// Its metrics wait for a disk that hangs.
+    /// A health check whose metrics block, as on a hanging disk.
     struct HangingHealthCheck {
         asked: std::sync::mpsc::Sender<()>,
         disk: runtime::sync::Mutex<()>,

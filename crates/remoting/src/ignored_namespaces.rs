@@ -1,4 +1,4 @@
-//! The warning of a server without `enableNamespaceV2` about a client that names a namespace.
+//! Warns when a client names a namespace although the server runs without `enableNamespaceV2`.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -6,26 +6,28 @@ use std::net::SocketAddr;
 use protocol::namespace::MAX_NAMESPACE_BYTES;
 use runtime::sync::Mutex;
 
-/// Most namespaces that a server warns of.
+/// The maximum number of namespaces that a server warns about.
 pub const MAX_NAMESPACES: usize = 1_000;
 
-/// The namespaces that one server has warned of.
+/// The namespaces that a server has already warned about.
 #[derive(Debug, Default)]
 pub struct IgnoredNamespaceLog {
-    seen: Mutex<BTreeSet<Box<str>>>,
+    logged: Mutex<BTreeSet<Box<str>>>,
 }
 
 impl IgnoredNamespaceLog {
-    /// Warns if this is the first client with this namespace, and returns whether it has.
+    /// Logs a warning if `client` is the first to use `namespace`. Returns whether it was logged.
     pub fn record(&self, namespace: &str, client: SocketAddr) -> bool {
-        let cut = namespace.char_indices().nth(MAX_NAMESPACE_BYTES);
-        let namespace = cut.map_or(namespace, |(at, _)| &namespace[..at]);
-        let mut seen = self.seen.lock();
-        if seen.len() >= MAX_NAMESPACES || seen.contains(namespace) {
+        let first_excess_char = namespace.char_indices().nth(MAX_NAMESPACE_BYTES);
+        let namespace = first_excess_char.map_or(namespace, |(index, _)| &namespace[..index]);
+
+        let mut logged = self.logged.lock();
+        if logged.len() >= MAX_NAMESPACES || logged.contains(namespace) {
             return false;
         }
-        seen.insert(namespace.into());
-        drop(seen);
+        logged.insert(namespace.into());
+        drop(logged);
+
         tracing::warn!(
             "the namespace {namespace:?} of the client {client} is ignored, so it shares topics and groups with all other clients: set enableNamespaceV2=true on name servers and brokers to separate them"
         );

@@ -21,6 +21,7 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, timeout: Duration) {
     let Some(socket) = stream.options() else {
         return;
     };
+
     let idle = Duration::from_secs(timeout.as_secs() / 2);
     let probes = (timeout - idle).div_duration_f32(PROBE_INTERVAL) as u32;
     let keepalive = TcpKeepalive::new()
@@ -30,6 +31,7 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, timeout: Duration) {
     if let Err(error) = socket.set_tcp_keepalive(&keepalive) {
         tracing::debug!(%error, "cannot enable TCP keepalive");
     }
+
     #[cfg(target_os = "linux")]
     if let Err(error) = socket.set_tcp_user_timeout(Some(timeout)) {
         tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
@@ -51,7 +53,8 @@ mod tests {
     const DROP_ALL: SockFilter = SockFilter::new(0x06, 0, 0, 0);
     const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Loses the server before it has acknowledged a request, or while the client waits.
+    /// Simulates the loss of the server, either before it acknowledges a request or while the
+    /// client waits for the response.
     async fn lose_server(is_request_acknowledged: bool) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -1,9 +1,9 @@
 //! Opens listening sockets for IPv4 and IPv6, and lets servers on one machine release default ports
 //! to each other.
 //!
-//! `0.0.0.0` means every address of the machine, including IPv6, as for a Java server. If a port is
-//! in use by one of our servers only because it is that server's default, a server that is
-//! configured to use the port gets it, see [`crate::http::serve_on_default_port`].
+//! `0.0.0.0` means every address of the machine, including IPv6, as for a Java server. If one of
+//! our servers holds a port only because it is its default, it releases the port to a server that
+//! is configured to use it. See [`crate::http::serve_on_default_port`].
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 pub use runtime::net::{TcpListener, UnregisteredTcpListener};
 
-/// Limit for the response of a server that holds a default port. It has a thread only for this, so
-/// it answers at once.
+/// How long to wait for a server to release its default port. That server has a dedicated thread
+/// for the port, so it responds immediately.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts to bind a port that was released.
 const REBIND_INTERVAL: Duration = Duration::from_millis(10);
@@ -27,8 +27,9 @@ pub(crate) const RELEASE: &str = "RELEASE";
 /// If the address is in use or cannot be bound for another reason.
 pub fn bind(address: SocketAddr) -> io::Result<(UnregisteredTcpListener, SocketAddr)> {
     match bind_if_free(address) {
-        Err(error) if error.kind() == ErrorKind::AddrInUse && is_released(address) => {
-            // A child process that the other server is just starting has a copy of its socket.
+        Err(error) if error.kind() == ErrorKind::AddrInUse && request_release(address) => {
+            // Retry, because a child process that the other server is just spawning may still hold
+            // a copy of the socket.
             let deadline = runtime::time::now() + PORT_RELEASE_TIMEOUT;
             loop {
                 match bind_if_free(address) {
@@ -43,7 +44,7 @@ pub fn bind(address: SocketAddr) -> io::Result<(UnregisteredTcpListener, SocketA
     }
 }
 
-/// The same without asking another server to release the port.
+/// Like [`bind`], but does not ask another server to release the port.
 pub(crate) fn bind_if_free(
     address: SocketAddr,
 ) -> io::Result<(UnregisteredTcpListener, SocketAddr)> {
@@ -59,11 +60,12 @@ pub(crate) fn bind_if_free(
     } else {
         UnregisteredTcpListener::bind(address)
     }?;
+
     let port = listener.local_addr()?.port();
     Ok((listener, SocketAddr::new(address.ip(), port)))
 }
 
-/// Errors that would also occur with IPv4 only.
+/// Whether binding would fail in the same way on an IPv4-only socket.
 fn is_refused(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -71,17 +73,17 @@ fn is_refused(error: &io::Error) -> bool {
     )
 }
 
-/// Converts the address of an IPv4 client. A socket for both families reports it as
-/// `::ffff:a.b.c.d`.
+/// Converts an IPv4-mapped address (`::ffff:a.b.c.d`), as a dual-stack socket reports it, to plain
+/// IPv4.
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Whether another server held the port only by default and has released it.
-fn is_released(address: SocketAddr) -> bool {
-    let ask = |ip: IpAddr| -> io::Result<bool> {
-        let at = SocketAddr::new(ip, address.port());
-        let mut stream = TcpStream::connect_timeout(&at, PORT_RELEASE_TIMEOUT)?;
+/// Asks the server at `address` to release its default port. Returns whether it did.
+fn request_release(address: SocketAddr) -> bool {
+    let send_request = |ip: IpAddr| -> io::Result<bool> {
+        let server = SocketAddr::new(ip, address.port());
+        let mut stream = TcpStream::connect_timeout(&server, PORT_RELEASE_TIMEOUT)?;
         stream.set_read_timeout(Some(PORT_RELEASE_TIMEOUT))?;
         write!(
             stream,
@@ -91,6 +93,7 @@ fn is_released(address: SocketAddr) -> bool {
         stream.read_exact(&mut status)?;
         Ok(status == *b"HTTP/1.1 200")
     };
+
     if address.port() == 0 {
         return false;
     }
@@ -98,7 +101,7 @@ fn is_released(address: SocketAddr) -> bool {
         ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         ip => ip,
     };
-    ask(ip).unwrap_or(false)
+    send_request(ip).unwrap_or(false)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Limits log lines about something that fails repeatedly: one at once, then one from time to time,
-//! and one when it works again. After each attempt the caller asks [`LogThrottle`] whether to log.
+//! Limits log lines about an operation that fails repeatedly. The first failure is logged
+//! immediately, later ones periodically, and the recovery once. After each attempt, the caller asks
+//! [`LogThrottle`] whether to log.
 
 use std::time::Duration;
 
@@ -8,29 +9,31 @@ use tokio::time::Instant;
 /// The same reason is logged again after this time.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Another reason is logged at once, but at least this long after the last line, because two
+/// The minimum time between two log lines when the reason has changed. It is not zero, because two
 /// reasons may alternate.
 pub const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Servers start one after the other, so a peer's absence is not logged for this long.
 const START_GRACE: Duration = Duration::from_secs(10);
 
-/// The state of one thing that is tried again and again.
+/// Decides which failures of one retried operation are logged.
 #[derive(Clone, Debug, Default)]
 pub struct LogThrottle {
-    failing: Option<RepeatedFailureLogState>,
+    failing: Option<Outage>,
     quiet_until: Option<Instant>,
 }
 
+/// A series of failures whose beginning has been logged.
 #[derive(Clone, Debug)]
-struct RepeatedFailureLogState {
+struct Outage {
     since: Instant,
     logged_at: Instant,
     reason: String,
 }
 
 impl LogThrottle {
-    /// For attempts to reach a server that starts at the same time as this one.
+    /// Creates a throttle for attempts to reach a server that starts at the same time as this one.
+    /// Failures are not logged during a grace period.
     pub fn for_starting_peer(now: Instant) -> Self {
         Self {
             failing: None,
@@ -38,30 +41,32 @@ impl LogThrottle {
         }
     }
 
-    /// Notes a failed attempt. Returns whether it should be logged now.
+    /// Records a failed attempt. Returns whether it should be logged now.
     pub fn record_failure(&mut self, now: Instant, reason: &str) -> bool {
         if self.quiet_until.is_some_and(|end| now <= end) {
             return false;
         }
+
         let Some(failing) = &mut self.failing else {
-            self.failing = Some(RepeatedFailureLogState {
+            self.failing = Some(Outage {
                 since: now,
                 logged_at: now,
                 reason: reason.to_owned(),
             });
             return true;
         };
-        let silent = now.saturating_duration_since(failing.logged_at);
-        let due =
-            silent >= REPEAT_INTERVAL || (failing.reason != reason && silent >= MIN_LOG_INTERVAL);
-        if due {
+
+        let since_last_log = now.saturating_duration_since(failing.logged_at);
+        let is_due = since_last_log >= REPEAT_INTERVAL
+            || (failing.reason != reason && since_last_log >= MIN_LOG_INTERVAL);
+        if is_due {
             failing.logged_at = now;
             reason.clone_into(&mut failing.reason);
         }
-        due
+        is_due
     }
 
-    /// Notes a successful attempt. Returns the length of the outage if its beginning was logged.
+    /// Records a successful attempt. Returns the length of the outage if its beginning was logged.
     pub fn record_success(&mut self, now: Instant) -> Option<Duration> {
         let failing = self.failing.take()?;
         Some(now.saturating_duration_since(failing.since))

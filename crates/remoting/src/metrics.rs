@@ -1,4 +1,4 @@
-//! The response of `/metrics`, made of values that are read when somebody asks for it.
+//! Builds the response to `/metrics` from values that are read at scrape time.
 
 use std::fmt::{self, Debug};
 use std::sync::atomic::AtomicU64;
@@ -23,7 +23,7 @@ pub type MetricLabels = Vec<(&'static str, String)>;
 pub struct MetricsPage(Registry);
 
 impl MetricsPage {
-    /// Every series of the page gets these labels.
+    /// Creates an empty page. `labels` are added to every series on it.
     pub fn new(labels: MetricLabels) -> Self {
         let labels = labels.into_iter();
         Self(Registry::with_labels(
@@ -39,13 +39,13 @@ impl MetricsPage {
         self.gauges(name, help, vec![(MetricLabels::new(), value)]);
     }
 
-    /// Adds 1 for true and 0 for false.
+    /// Adds a gauge that is 1 for true and 0 for false.
     pub fn flag(&mut self, name: &str, help: &str, value: bool) {
         self.gauge(name, help, i64::from(value));
     }
 
-    /// Adds one such value for each combination of labels. Without any, the response still
-    /// describes the metric.
+    /// Adds a gauge with one series for each combination of labels. If `rows` is empty, the
+    /// response still describes the metric.
     pub fn gauges<V>(&mut self, name: &str, help: &str, rows: Vec<(MetricLabels, V)>)
     where
         V: EncodeGaugeValue + Debug + Send + Sync + 'static,
@@ -61,7 +61,7 @@ impl MetricsPage {
         self.counters(name, help, vec![(MetricLabels::new(), value)]);
     }
 
-    /// Adds one such value for each combination of labels.
+    /// Adds a counter with one series for each combination of labels.
     pub fn counters<V>(&mut self, name: &str, help: &str, rows: Vec<(MetricLabels, V)>)
     where
         V: EncodeCounterValue + Debug + Send + Sync + 'static,
@@ -76,22 +76,23 @@ impl MetricsPage {
             .register(name, help, HistogramSnapshot { buckets, sum });
     }
 
-    /// Adds a metric that is kept between two responses.
+    /// Adds a metric whose state persists between scrapes.
     pub fn register(&mut self, name: &str, help: &str, metric: impl Metric) {
         self.0.register(name, help, metric);
     }
 
-    /// Adds the number of requests, with the name of their code as label.
+    /// Adds a request counter, labeled with the name of the request code.
     pub fn requests(&mut self, name: &str, help: &str, requests: &RequestsByCodeCounter) {
         self.register(name, help, requests.0.clone());
     }
 
-    /// The pools of a memory budget. The names of the metrics begin with `prefix`.
+    /// Adds the metrics of each pool of a memory budget. Their names begin with `prefix`.
     pub fn memory(&mut self, prefix: &str, budget: &MemoryBudget) {
         fn rows<V>(budget: &MemoryBudget, value: fn(&MemoryPool) -> V) -> Vec<(MetricLabels, V)> {
             let row = |(name, pool): (&str, _)| (vec![("pool", name.to_owned())], value(pool));
             budget.pools().map(row).into()
         }
+
         self.gauges(
             &format!("{prefix}_memory_budget_bytes"),
             "size of each pool of the memory budget",
@@ -99,9 +100,10 @@ impl MetricsPage {
         );
         self.gauges(
             &format!("{prefix}_memory_used_bytes"),
-            "memory of each pool that requests and unsent responses hold",
+            "memory held by requests and unsent responses, for each pool",
             rows(budget, MemoryPool::used),
         );
+
         self.counters(
             &format!("{prefix}_memory_waits"),
             "requests and responses that had to wait for memory",
@@ -109,7 +111,7 @@ impl MetricsPage {
         );
         self.counters(
             &format!("{prefix}_memory_evictions"),
-            "connections that were closed because they stalled while others needed their memory",
+            "connections that were closed because they stalled while holding memory that other connections needed",
             rows(budget, MemoryPool::evictions),
         );
     }
@@ -127,7 +129,8 @@ impl MetricsPage {
 #[derive(Debug, Default)]
 pub struct RequestsByCodeCounter(Family<RequestCodeLabel, Counter<u64, AtomicU64>>);
 
-/// The number of these labels is limited: all unknown codes share one.
+/// The label with the name of a request code. Its cardinality is bounded, because all unknown codes
+/// share one value.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct RequestCodeLabel {
     code: &'static str,

@@ -1,6 +1,6 @@
-//! Versions 1 and 2 of the PROXY protocol, with which a load balancer names its client before the
-//! client's first byte. Every connection may begin with such a header, but only trusted balancers
-//! are believed, because permissions can depend on the client's address.
+//! Versions 1 and 2 of the PROXY protocol, with which a load balancer sends its client's address
+//! before the client's first byte. Any connection may begin with such a header, but the address is
+//! used only if the load balancer is trusted, because permissions can depend on it.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,19 +20,22 @@ use crate::listen::canonical;
 const MAX_V1_BYTES: usize = 107;
 /// The fixed part of a header of version 2. It ends with the length of the rest.
 const V2_PREFIX_BYTES: usize = 16;
-/// Longest rest. Balancers add some hundred bytes about TLS or their endpoint.
+/// The longest variable part of a version 2 header. Load balancers add a few hundred bytes about
+/// TLS or their endpoint.
 const MAX_V2_REST_BYTES: usize = 4_096;
-/// Version 1 and HTTP/2 both begin with `PR`. The third byte is awaited so often, with this pause.
+/// The most peeks while waiting for a third byte. The first two are not enough, because a version
+/// 1 header and the HTTP/2 preface both begin with `PR`.
 const MAX_PEEKS: usize = 100;
+/// The pause between two peeks at the first bytes of a connection.
 const PEEK_INTERVAL: Duration = Duration::from_millis(20);
 /// A header that has begun must be complete within this time. Balancers send it in one piece.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The load balancers whose headers are believed. It is cheap to clone.
+/// The load balancers whose PROXY headers are trusted. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct TrustedProxies(Arc<[IpNet]>);
 
-/// An entry of the list that cannot be read.
+/// An entry in the list of trusted proxies that cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` is neither an IP address nor a network such as 10.0.0.0/8")]
 pub struct InvalidTrustedProxyAddress(String);
@@ -41,9 +44,9 @@ impl FromStr for TrustedProxies {
     type Err = InvalidTrustedProxyAddress;
 
     fn from_str(list: &str) -> Result<Self, Self::Err> {
-        let network = |entry: &str| {
-            let single = entry.parse::<IpAddr>().map(IpNet::from);
-            single
+        let parse_network = |entry: &str| {
+            let single_address = entry.parse::<IpAddr>().map(IpNet::from);
+            single_address
                 .or_else(|_| entry.parse())
                 .map_err(|_| InvalidTrustedProxyAddress(entry.to_owned()))
         };
@@ -51,14 +54,19 @@ impl FromStr for TrustedProxies {
             .split(',')
             .map(str::trim)
             .filter(|entry| !entry.is_empty());
-        entries.map(network).collect::<Result<_, _>>().map(Self)
+        entries
+            .map(parse_network)
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 }
 
 impl TrustedProxies {
-    /// Takes the header from a new connection of `peer`, if it has one, and returns the client's
-    /// address; `None` if the header is malformed or takes more than 5 s, or if the connection
-    /// fails. Waits for the first bytes without a limit.
+    /// Consumes the PROXY header of a new connection from `peer`, if there is one, and returns the
+    /// client's address.
+    ///
+    /// Returns `None` if the header is malformed or takes more than 5 s, or if the connection
+    /// fails. There is no timeout for the first bytes.
     pub async fn client_address(
         &self,
         stream: &mut TcpStream,
@@ -67,7 +75,8 @@ impl TrustedProxies {
         let peer = canonical(peer);
         let is_trusted = self.0.iter().any(|network| network.contains(&peer.ip()));
         match read_header(stream).await {
-            Ok(named) => Some(named.filter(|_| is_trusted).map_or(peer, canonical)),
+            Ok(Some(client)) if is_trusted => Some(canonical(client)),
+            Ok(_) => Some(peer),
             Err(error) => {
                 tracing::debug!(%peer, %error, "cannot read the beginning of a connection");
                 None
@@ -76,12 +85,13 @@ impl TrustedProxies {
     }
 }
 
-/// The source address in the header. Health checks of balancers have a header without one.
+/// Consumes the PROXY header, if there is one, and returns its source address. The health checks of
+/// load balancers send a header without an address.
 async fn read_header(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
     let mut start = [0; 3];
     for _ in 0..MAX_PEEKS {
         let length = stream.peek(&mut start).await?;
-        // A frame that began with one of these bytes would be far too long.
+        // A remoting frame that began with one of these bytes would be far too long.
         match &start[..length] {
             b"PRO" => return timeout(HEADER_TIMEOUT, read_v1(stream)).await?,
             [b'\r', ..] => return timeout(HEADER_TIMEOUT, read_v2(stream)).await?,
@@ -92,6 +102,7 @@ async fn read_header(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
     Err(io::ErrorKind::TimedOut.into())
 }
 
+/// Reads a version 1 (text) header and returns its source address, if it has one.
 pub(crate) async fn read_v1(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<SocketAddr>> {
@@ -103,38 +114,42 @@ pub(crate) async fn read_v1(
     if !line.is_ascii() {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    Ok(
-        match v1::Header::try_from(&line[..])
-            .map_err(io::Error::other)?
-            .addresses
-        {
-            v1::Addresses::Tcp4(named) => Some((named.source_address, named.source_port).into()),
-            v1::Addresses::Tcp6(named) => Some((named.source_address, named.source_port).into()),
-            v1::Addresses::Unknown => None,
-        },
-    )
+
+    let header = v1::Header::try_from(&line[..]).map_err(io::Error::other)?;
+    Ok(match header.addresses {
+        v1::Addresses::Tcp4(addresses) => {
+            Some((addresses.source_address, addresses.source_port).into())
+        }
+        v1::Addresses::Tcp6(addresses) => {
+            Some((addresses.source_address, addresses.source_port).into())
+        }
+        v1::Addresses::Unknown => None,
+    })
 }
 
+/// Reads a version 2 (binary) header and returns its source address, if it has one.
 pub(crate) async fn read_v2(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<SocketAddr>> {
     let mut prefix = [0; V2_PREFIX_BYTES];
     stream.read_exact(&mut prefix).await?;
     let [.., high, low] = prefix;
-    let rest = usize::from(u16::from_be_bytes([high, low]));
-    if !prefix.starts_with(v2::PROTOCOL_PREFIX) || rest > MAX_V2_REST_BYTES {
+    let rest_len = usize::from(u16::from_be_bytes([high, low]));
+    if !prefix.starts_with(v2::PROTOCOL_PREFIX) || rest_len > MAX_V2_REST_BYTES {
         return Err(io::ErrorKind::InvalidData.into());
     }
+
     let mut bytes = prefix.to_vec();
-    bytes.resize(V2_PREFIX_BYTES + rest, 0);
+    bytes.resize(V2_PREFIX_BYTES + rest_len, 0);
     stream.read_exact(&mut bytes[V2_PREFIX_BYTES..]).await?;
+
     let header = v2::Header::try_from(&bytes[..]).map_err(io::Error::other)?;
     Ok(match (header.command, header.addresses) {
-        (v2::Command::Proxy, v2::Addresses::IPv4(named)) => {
-            Some((named.source_address, named.source_port).into())
+        (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => {
+            Some((addresses.source_address, addresses.source_port).into())
         }
-        (v2::Command::Proxy, v2::Addresses::IPv6(named)) => {
-            Some((named.source_address, named.source_port).into())
+        (v2::Command::Proxy, v2::Addresses::IPv6(addresses)) => {
+            Some((addresses.source_address, addresses.source_port).into())
         }
         _ => None,
     })
@@ -147,7 +162,8 @@ mod tests {
 
     use super::*;
 
-    /// The client's address, if the connection is served. What follows the header must be left.
+    /// Returns the client's address if the connection is accepted, and checks that the bytes after
+    /// the header are not consumed.
     async fn client(trusted: &str, header: &[u8]) -> Option<String> {
         const REST: &[u8] = b"PRI * HTTP/2.0\r\n";
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,8 +1,8 @@
 //! Resolves names: first with a hosts file, then with the system's resolver.
 //!
 //! `ROCKETMQ_HOSTS_FILE` names a file in the format of `/etc/hosts`. A name on several lines has
-//! several addresses. The file is read again for each look-up, so a name can change its address at
-//! any time. So the same configuration works with and without the DNS of a cluster.
+//! several addresses. The file is reread for each lookup, so a name can change its address at any
+//! time. This lets the same configuration work with and without a cluster's DNS.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,20 +12,23 @@ use std::path::PathBuf;
 /// Environment variable with the path of the hosts file.
 pub const HOSTS_FILE_ENV: &str = "ROCKETMQ_HOSTS_FILE";
 
-/// The addresses of a list such as `host:port;host2:port`. Semicolons, commas and spaces are
-/// accepted as separators, also quotes, `http://` before an address, and the punctuation of Chinese
-/// keyboards.
+/// Splits a list such as `host:port;host2:port` into its addresses.
+///
+/// Semicolons, commas and spaces are separators. Quotes, `http://` before an address, and the
+/// full-width punctuation of Chinese keyboards are tolerated.
 pub fn addresses(list: &str) -> Vec<String> {
     let list = list.replace('\u{ff1a}', ":");
-    let separates = |c: char| c.is_whitespace() || matches!(c, ';' | ',' | '\u{ff1b}' | '\u{ff0c}');
-    let quotes = |c: char| {
+    let is_separator =
+        |c: char| c.is_whitespace() || matches!(c, ';' | ',' | '\u{ff1b}' | '\u{ff0c}');
+    let is_quote = |c: char| {
         matches!(
             c,
             '"' | '\'' | '`' | '\u{201c}' | '\u{201d}' | '\u{2018}' | '\u{2019}'
         )
     };
-    list.split(separates)
-        .map(|part| part.trim_matches(quotes))
+
+    list.split(is_separator)
+        .map(|part| part.trim_matches(is_quote))
         .map(|part| part.strip_prefix("http://").unwrap_or(part))
         .map(|part| part.trim_end_matches('/'))
         .filter(|part| !part.is_empty())
@@ -68,38 +71,42 @@ impl HostResolver {
                 format!("{what} in address {address:?}"),
             )
         };
-        let written = addresses(address);
-        let [address] = written.as_slice() else {
+
+        let entries = addresses(address);
+        let [address] = entries.as_slice() else {
             return Err(invalid("not one host"));
         };
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
+
         let (host, port) = address.rsplit_once(':').ok_or_else(|| invalid("no port"))?;
         let port: u16 = port.parse().map_err(|_| invalid("unusable port"))?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
         if host.is_empty() {
             return Err(invalid("no host"));
         }
-        let known = self.hosts_file_addresses(host)?;
-        if !known.is_empty() {
-            return Ok(known
+
+        let hosts_file_ips = self.hosts_file_addresses(host)?;
+        if !hosts_file_ips.is_empty() {
+            return Ok(hosts_file_ips
                 .into_iter()
                 .map(|ip| SocketAddr::new(ip, port))
                 .collect());
         }
-        let mut found = runtime::net::lookup_host(host, port).await?;
-        found.dedup();
-        if found.is_empty() {
+
+        let mut resolved = runtime::net::lookup_host(host, port).await?;
+        resolved.dedup();
+        if resolved.is_empty() {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
                 format!("{host} has no address"),
             ));
         }
-        Ok(found)
+        Ok(resolved)
     }
 
-    /// All addresses of a list `host:port;host2:port`, in order and without duplicates. It fails
+    /// Resolves a list such as `host:port;host2:port`, in order and without duplicates. It fails
     /// only if no name can be resolved, because one wrong name must not prevent the use of the
     /// other name servers.
     ///
@@ -107,26 +114,27 @@ impl HostResolver {
     ///
     /// If a lookup fails and no other entry yields an address.
     pub async fn resolve(&self, list: &str) -> io::Result<Vec<SocketAddr>> {
-        let mut all: Vec<SocketAddr> = Vec::new();
-        let mut failure = None;
+        let mut resolved: Vec<SocketAddr> = Vec::new();
+        let mut last_error = None;
         for address in addresses(list) {
             match self.lookup(&address).await {
-                Ok(found) => {
-                    for address in found {
-                        if !all.contains(&address) {
-                            all.push(address);
+                Ok(entry_addresses) => {
+                    for socket_address in entry_addresses {
+                        if !resolved.contains(&socket_address) {
+                            resolved.push(socket_address);
                         }
                     }
                 }
                 Err(error) => {
                     tracing::debug!(address, %error, "address not resolved");
-                    failure = Some(error);
+                    last_error = Some(error);
                 }
             }
         }
-        match failure {
-            Some(error) if all.is_empty() => Err(error),
-            _ => Ok(all),
+
+        match last_error {
+            Some(error) if resolved.is_empty() => Err(error),
+            _ => Ok(resolved),
         }
     }
 
@@ -142,22 +150,24 @@ impl HostResolver {
     }
 }
 
+/// Returns the addresses that the hosts file `text` lists for `host`, without duplicates.
 fn parse_hosts(text: &str, host: &str) -> Vec<IpAddr> {
     let host = host.trim_end_matches('.');
-    let mut found = Vec::new();
+    let mut ips = Vec::new();
     for line in text.lines() {
         let line = line.split('#').next().unwrap_or_default();
         let mut words = line.split_whitespace();
         let Some(Ok(address)) = words.next().map(str::parse) else {
             continue;
         };
+
         if words.any(|name| name.trim_end_matches('.').eq_ignore_ascii_case(host))
-            && !found.contains(&address)
+            && !ips.contains(&address)
         {
-            found.push(address);
+            ips.push(address);
         }
     }
-    found
+    ips
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The server side: accepts and counts connections, and waits for their tasks at the end.
+//! The server side: accepts and limits connections, and waits for their tasks at shutdown.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,7 +20,8 @@ use crate::tls::{MaybeTlsStream, RejectedTlsConnection};
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would
 /// not help.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Connections of a port for [`ServerConfig::is_server_request`].
+/// How many connections of a port are reserved for other servers; see
+/// [`ServerConfig::is_server_request`].
 const MAX_RESERVED_CONNECTIONS: usize = 64;
 
 /// Serves until `shutdown`. Then it accepts no more connections, closes the open ones and waits for
@@ -39,42 +40,23 @@ pub async fn serve<S: RemotingService>(
     let shared = Arc::new(StateSharedByConnections::default());
     let mut clients = ConnectionTaskSet::for_clients(config.max_connections);
     let mut reserved = ConnectionTaskSet::for_servers(MAX_RESERVED_CONNECTIONS);
+
     loop {
         clients.let_replaced_close().await;
         reserved.let_replaced_close().await;
+
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
             Some(ended) = clients.join_next() => log_task_exit(ended),
             Some(ended) = reserved.join_next() => log_task_exit(ended),
             accepted = listener.accept() => match accepted {
-                Ok((mut stream, peer)) => {
-                    let admission = admit(&mut clients, &mut reserved, &config);
-                    let Admission { tasks, slot, first_request_filter } = match admission {
-                        Ok(admission) => admission,
-                        Err(limit) => {
-                            shared.log_refusal(canonical(peer), limit);
-                            continue;
-                        }
-                    };
-
-                    let opened = Arc::new(OnceLock::<Weak<Connection>>::new());
-                    let known = Arc::clone(&opened);
-                    let is_identified = move || known.get().and_then(Weak::upgrade).is_some_and(|known| known.is_identified());
-                    let limits = Arc::clone(&config);
-                    let service = Arc::clone(&service);
-                    let shared = Arc::clone(&shared);
-                    let task = async move {
-                        let _slot = slot;
-                        let Some(connection) = open(&mut stream, peer, &limits, &shared).await else { return };
-                        if let Some(filter) = first_request_filter {
-                            connection.restrict_first_request(filter);
-                        }
-                        opened.get_or_init(|| Arc::downgrade(&connection));
-                        serve_tcp(stream, &connection, &limits, &shared, &*service).await;
-                    };
-                    tasks.spawn(is_identified, config.event_loop.run(task));
-                }
+                Ok((stream, peer)) => match admit(&mut clients, &mut reserved, &config) {
+                    Ok(admission) => {
+                        spawn_connection(admission, stream, peer, &config, &shared, &service);
+                    }
+                    Err(limit) => shared.log_refusal(canonical(peer), limit),
+                },
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
                     tokio::select! {
@@ -85,6 +67,7 @@ pub async fn serve<S: RemotingService>(
             },
         }
     }
+
     drop(listener);
     shared.stop();
     for mut tasks in [clients, reserved] {
@@ -95,16 +78,63 @@ pub async fn serve<S: RemotingService>(
     Ok(())
 }
 
-/// The room that a new connection has got.
+/// Spawns the task that serves an admitted connection.
+fn spawn_connection<S: RemotingService>(
+    admission: Admission<'_>,
+    mut stream: TcpStream,
+    peer: SocketAddr,
+    config: &Arc<ServerConfig>,
+    shared: &Arc<StateSharedByConnections>,
+    service: &Arc<S>,
+) {
+    let Admission {
+        tasks,
+        slot,
+        first_request_filter,
+    } = admission;
+
+    // The task creates the `Connection` later and publishes it in this cell.
+    let connection_cell = Arc::new(OnceLock::<Weak<Connection>>::new());
+    let is_identified = {
+        let connection_cell = Arc::clone(&connection_cell);
+        move || {
+            connection_cell
+                .get()
+                .and_then(Weak::upgrade)
+                .is_some_and(|connection| connection.is_identified())
+        }
+    };
+
+    let task = {
+        let config = Arc::clone(config);
+        let service = Arc::clone(service);
+        let shared = Arc::clone(shared);
+        async move {
+            let _slot = slot;
+            let Some(connection) = open(&mut stream, peer, &config, &shared).await else {
+                return;
+            };
+            if let Some(filter) = first_request_filter {
+                connection.restrict_first_request(filter);
+            }
+            connection_cell.get_or_init(|| Arc::downgrade(&connection));
+            serve_tcp(stream, &connection, &config, &shared, &*service).await;
+        }
+    };
+    tasks.spawn(is_identified, config.event_loop.run(task));
+}
+
+/// The slot that a new connection was granted, and the task set that the slot belongs to.
 struct Admission<'a> {
     tasks: &'a mut ConnectionTaskSet,
     slot: ConnectionSlot,
-    /// Set if the connection may stay only as that of another server.
+    /// Set for a reserved slot: the connection is kept only if its first request shows that it
+    /// comes from another server.
     first_request_filter: Option<fn(i32) -> bool>,
 }
 
-/// Finds room among the clients. If they have all their descriptors, the peer may still be another
-/// server, which only its first request shows.
+/// Finds a slot for a new connection. If clients have used up their file descriptors, it gets a
+/// reserved slot: the peer may be another server, which only its first request will show.
 fn admit<'a>(
     clients: &'a mut ConnectionTaskSet,
     reserved: &'a mut ConnectionTaskSet,
@@ -134,8 +164,8 @@ fn log_task_exit(ended: Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Tells a client without TLS why it gets no other response. If the connection were closed instead,
-/// the client could not know.
+/// Rejects every request of a client without TLS, with an explanation. If the connection were just
+/// closed, the client could not tell why.
 struct RejectPlaintextService;
 
 impl RemotingService for RejectPlaintextService {
@@ -154,7 +184,8 @@ impl RemotingService for RejectPlaintextService {
     }
 }
 
-/// A connection with the address of its client; `None` if it has ended already.
+/// Determines the client's address, from the PROXY header if enabled, and creates the `Connection`.
+/// Returns `None` if the connection has failed or the server is stopping.
 async fn open(
     stream: &mut TcpStream,
     peer: SocketAddr,
@@ -169,6 +200,7 @@ async fn open(
             client = tokio::time::timeout(config.idle_timeout, proxies.client_address(stream, peer)) => client.ok()??,
         },
     };
+
     Some(Connection::new(
         client,
         local,
@@ -178,6 +210,8 @@ async fn open(
     ))
 }
 
+/// Serves a connection until it closes: as an HTTP readiness probe, or as remoting with or without
+/// TLS.
 async fn serve_tcp<S: RemotingService>(
     stream: TcpStream,
     connection: &Arc<Connection>,
@@ -188,22 +222,26 @@ async fn serve_tcp<S: RemotingService>(
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(peer = %connection.peer(), %error, "TCP_NODELAY not set");
     }
+
+    // The first byte tells an HTTP readiness probe from a remoting client.
     if let Some(probe) = &config.readiness {
-        let mut first = [0];
+        let mut first_byte = [0];
         tokio::select! {
             () = shared.stopped() => return,
-            peeked = tokio::time::timeout(config.idle_timeout, stream.peek(&mut first)) => if peeked.is_err() { return },
+            peeked = tokio::time::timeout(config.idle_timeout, stream.peek(&mut first_byte)) => if peeked.is_err() { return },
         }
-        // A frame that began like `GET` would be far too long.
-        if first == *b"G" {
-            let served = http::serve_readiness(stream, connection.peer().ip(), &**probe);
+
+        // A remoting frame that began like `GET` would be far too long.
+        if first_byte == *b"G" {
+            let serving = http::serve_readiness(stream, connection.peer().ip(), &**probe);
             tokio::select! {
                 () = shared.stopped() => {}
-                () = Box::pin(served) => {}
+                () = Box::pin(serving) => {}
             }
             return;
         }
     }
+
     let stream = match &config.tls {
         None => MaybeTlsStream::Plain(stream),
         Some(tls) => tokio::select! {
@@ -218,6 +256,7 @@ async fn serve_tcp<S: RemotingService>(
             },
         },
     };
+
     connection.set_peer_certified(stream.is_certified());
     crate::connection::run_over(connection, stream, config, service).await;
 }

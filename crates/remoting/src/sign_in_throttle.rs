@@ -1,18 +1,19 @@
 //! Slows down failed sign-ins by delaying their refusals.
 //!
-//! All peers share one allowance of failures, so there is no table that could grow. Only a request
-//! that has failed asks for a delay, so nobody can delay or lock out a client that signs correctly.
+//! All peers share one allowance of failures, so there is no table that could grow. Only failed
+//! requests are delayed, so an attacker cannot delay or lock out a client that signs correctly.
 
 use std::time::Duration;
 
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-/// So many failures in a row are answered at once.
+/// The number of consecutive failures that are rejected without a delay.
 pub const BURST: u32 = 20;
-/// One more is allowed after each such interval.
+/// The allowance of undelayed failures regains one failure per interval.
 pub const INTERVAL: Duration = Duration::from_millis(100);
-/// Stock clients give up after 3 s, and should still get to see why they are refused.
+/// The longest delay. Stock clients time out after 3 s, and should still see why they were
+/// rejected.
 pub const MAX_DELAY: Duration = Duration::from_secs(1);
 
 /// The failed sign-ins of one server, as a leaky bucket.
@@ -22,12 +23,13 @@ pub struct SignInThrottle {
 }
 
 impl SignInThrottle {
-    /// Notes a failure, and returns how long its refusal must wait: [`MAX_DELAY`] at most.
+    /// Records a failure and returns how long to delay its rejection, at most [`MAX_DELAY`].
     pub fn record_failure(&self, now: Instant) -> Duration {
         let allowance = INTERVAL * BURST;
         let mut empty_at = self.empty_at.lock();
-        let level = empty_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
-        let level = (level + INTERVAL).min(allowance + MAX_DELAY);
+        let previous_level =
+            empty_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
+        let level = (previous_level + INTERVAL).min(allowance + MAX_DELAY);
         *empty_at = Some(now + level);
         level.saturating_sub(allowance)
     }

@@ -1,7 +1,7 @@
 //! Signatures of requests, as Apache's ACL defines them (upstream `AclUtils`): HMAC-SHA1 with the
 //! user's secret over the values of all ext fields, sorted by name, and the body.
 //!
-//! No type here shows a secret, neither in logs nor in errors.
+//! The types in this module never reveal a secret in logs or errors.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ use sha1::Sha1;
 pub const ACCESS_KEY: &str = "AccessKey";
 const SIGNATURE: &str = "Signature";
 const SECURITY_TOKEN: &str = "SecurityToken";
-/// Some clients sign this field of a query, others add it afterwards.
+/// A query field that some clients include in the signature and others add after signing.
 const UNIQUE_KEY_QUERY: &[u8] = b"_UNIQUE_KEY_QUERY";
 
 /// A user's name and secret, with which a client signs its requests.
@@ -70,6 +70,7 @@ impl Credentials {
         if let Some(token) = &self.security_token {
             fields.insert(SECURITY_TOKEN.to_owned(), token.clone());
         }
+
         let mut mac = SigningKey::new(&self.secret_key).0;
         for value in fields.values() {
             mac.update(value.as_bytes());
@@ -80,7 +81,7 @@ impl Credentials {
     }
 }
 
-/// A user's secret, prepared for checks.
+/// A user's secret key, prepared for signing and verifying.
 #[derive(Clone)]
 pub struct SigningKey(Hmac<Sha1>);
 
@@ -99,20 +100,20 @@ impl SigningKey {
 }
 
 impl SigningKey {
-    /// The signature of the owner of this secret for a text, in Base64.
+    /// Signs `text` and returns the signature in Base64.
     pub fn sign(&self, text: &str) -> String {
         let mut mac = self.0.clone();
         mac.update(text.as_bytes());
         STANDARD.encode(mac.finalize().into_bytes())
     }
 
-    /// Whether this is such a signature.
+    /// Whether `signature` is the Base64-encoded signature of `text` under this key.
     pub fn is_signature(&self, text: &str, signature: &[u8]) -> bool {
         let signature = STANDARD.decode(signature);
         signature.is_ok_and(|signature| self.has_signed(text.as_bytes(), &signature))
     }
 
-    /// Whether the owner of this secret has signed this text.
+    /// Whether `signature` is the raw signature of `text` under this key.
     pub fn has_signed(&self, text: &[u8], signature: &[u8]) -> bool {
         let mut mac = self.0.clone();
         mac.update(text);
@@ -133,23 +134,24 @@ pub struct RequestSignatureFields<'a> {
 impl<'a> RequestSignatureFields<'a> {
     /// Collects the signature and what it covers, without verifying it.
     pub fn read(header: &RemotingHeaderView<'a>, body: &'a [u8]) -> Self {
-        let mut signed = Self {
+        let mut signature_fields = Self {
             fields: Vec::with_capacity(20),
             access_key: None,
             signature: None,
             body,
         };
+
         for (name, value) in header.ext() {
             if name.eq_bytes(SIGNATURE.as_bytes()) {
-                signed.signature = Some(value);
+                signature_fields.signature = Some(value);
                 continue;
             }
             if name.eq_bytes(ACCESS_KEY.as_bytes()) {
-                signed.access_key = Some(value);
+                signature_fields.access_key = Some(value);
             }
-            signed.fields.push((name, value));
+            signature_fields.fields.push((name, value));
         }
-        signed
+        signature_fields
     }
 
     /// The name of the user who has signed, if the request has one.
@@ -159,9 +161,12 @@ impl<'a> RequestSignatureFields<'a> {
 
     /// The value of a field; the last one if there are several.
     pub fn field(&self, name: &str) -> Option<EscapedHeaderText<'a>> {
-        let mut fields = self.fields.iter().rev();
-        let found = fields.find(|(key, _)| key.raw() == name.as_bytes())?;
-        Some(found.1)
+        let (_, value) = self
+            .fields
+            .iter()
+            .rev()
+            .find(|(key, _)| key.raw() == name.as_bytes())?;
+        Some(*value)
     }
 
     /// Whether the owner of this secret has signed exactly this request.
@@ -172,37 +177,48 @@ impl<'a> RequestSignatureFields<'a> {
         let Ok(signature) = STANDARD.decode(signature.to_cow().trim()) else {
             return false;
         };
-        // Every reader of the header must find the same fields. So a request has no valid signature
-        // if a name has escapes, or two values.
+
+        // Every reader of the header must find the same fields. So the signature is invalid if a
+        // name contains escapes or has two different values.
         self.fields.sort_by_key(|(name, _)| name.raw());
         let mut is_ambiguous = false;
-        self.fields.dedup_by(|(name, value), (before, other)| {
-            let is_same = name.raw() == before.raw();
-            let is_repeated = is_same && value.raw() == other.raw();
-            is_ambiguous |= is_same && !is_repeated;
-            is_repeated
-        });
+        self.fields
+            .dedup_by(|(name, value), (previous_name, previous_value)| {
+                let is_same_name = name.raw() == previous_name.raw();
+                let is_repeated = is_same_name && value.raw() == previous_value.raw();
+                is_ambiguous |= is_same_name && !is_repeated;
+                is_repeated
+            });
         if is_ambiguous || self.fields.iter().any(|(name, _)| name.is_escaped()) {
             return false;
         }
-        let odd = |(name, _): &(EscapedHeaderText<'_>, EscapedHeaderText<'_>)| {
-            name.eq_bytes(UNIQUE_KEY_QUERY)
-        };
-        self.matches(secret, &signature, true)
-            || self.fields.iter().any(odd) && self.matches(secret, &signature, false)
+
+        if self.matches(secret, &signature, true) {
+            return true;
+        }
+
+        // Some clients add this field after signing.
+        let has_unique_key_query = self
+            .fields
+            .iter()
+            .any(|(name, _)| name.eq_bytes(UNIQUE_KEY_QUERY));
+        has_unique_key_query && self.matches(secret, &signature, false)
     }
 
-    fn matches(&self, secret: &SigningKey, signature: &[u8], whole: bool) -> bool {
+    /// Whether `signature` matches the fields and the body. [`UNIQUE_KEY_QUERY`] is left out unless
+    /// `covers_all_fields` is set.
+    fn matches(&self, secret: &SigningKey, signature: &[u8], covers_all_fields: bool) -> bool {
         let mut content = Vec::with_capacity(1024);
         for (name, value) in &self.fields {
-            if whole || !name.eq_bytes(UNIQUE_KEY_QUERY) {
+            if covers_all_fields || !name.eq_bytes(UNIQUE_KEY_QUERY) {
                 value.append_to(&mut content);
             }
         }
+
         let mut mac = secret.0.clone();
         mac.update(&content);
         mac.update(self.body);
-        // This takes the same time wherever the first difference is.
+        // The comparison runs in constant time.
         mac.verify_slice(signature).is_ok()
     }
 }
@@ -280,7 +296,7 @@ mod tests {
             let other = request.clone().with_ext("z", "1");
             assert!(!is_valid(&other.to_frame(), "12345678"), "a field more");
 
-            // This one is added by old clients after they have signed.
+            // Old clients add this field after signing.
             let other = request.clone().with_ext("_UNIQUE_KEY_QUERY", "true");
             assert!(is_valid(&other.to_frame(), "12345678"));
             for signature in ["", "x", "AAAA"] {

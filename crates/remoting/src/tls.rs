@@ -1,8 +1,8 @@
-//! TLS with the settings of Apache's servers. One port serves connections with and without it: the
-//! first byte of a connection decides.
+//! TLS, configured with the settings of Apache's servers. One port serves both TLS and plaintext
+//! connections, and tells them apart by their first byte.
 //!
-//! [`TlsContext`] has the certificates of a process. It reads them again when their files change;
-//! open connections stay open. [`MaybeTlsStream`] is a connection that may be encrypted.
+//! [`TlsContext`] holds the certificates of a process. It reloads them when their files change,
+//! without closing open connections. [`MaybeTlsStream`] is a connection that may be encrypted.
 
 mod certificates;
 mod encrypted_key;
@@ -29,38 +29,40 @@ use self::stream::TcpStreamUnderTls;
 pub use self::stream::{AutoFlushTlsStream, MaybeTlsStream};
 use crate::fingerprint::FileFingerprint;
 
-/// First byte of a TLS connection. No valid frame begins with it, because its length would be 369
-/// MB.
+/// The first byte of a TLS connection. No valid remoting frame begins with it, because the frame
+/// would be 369 MB long.
 pub(crate) const HANDSHAKE: u8 = 0x16;
 /// A handshake that takes longer fails, as in upstream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval in which the files are checked for changes.
+/// How often the certificate files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const SECONDS_PER_DAY: i64 = 86_400;
-/// The log names an address that is refused again after this time, and at most so many in that
-/// time.
+/// Rejected connections from one address are logged at most once in this interval.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_mins(1);
+/// The maximum number of addresses that are logged within one [`REJECTION_LOG_INTERVAL`].
 const MAX_LOGGED_ADDRESSES: usize = 100;
 
-/// The configuration of one side, and when its certificate expires.
+/// The rustls configuration of the server or the client side, and when its certificate expires.
 struct LoadedTlsConfig<T> {
     config: Arc<T>,
     /// Seconds since 1970; `None` without a certificate from a file.
     certificate_expiry_unix_secs: Option<i64>,
-    /// On a side that accepts connections and verifies certificates: recognizes those of servers.
+    /// Recognizes the certificates of other servers. Set only on a server side that verifies client
+    /// certificates.
     peer_server_cert_verifier: Option<Arc<rustls::client::WebPkiServerVerifier>>,
 }
 
 impl<T> LoadedTlsConfig<T> {
-    /// Refuses an expired certificate in place of one that is still valid.
+    /// Fails if this configuration would replace a valid certificate with an expired one.
     fn check_expiry(
         &self,
         old: &Self,
         files: &TlsCertificateSettings,
     ) -> Result<(), TlsSetupError> {
         let now = unix_seconds();
-        let is_over = |expires: Option<i64>| expires.is_some_and(|at| at <= now);
-        if is_over(self.certificate_expiry_unix_secs) && !is_over(old.certificate_expiry_unix_secs)
+        let is_expired = |expires: Option<i64>| expires.is_some_and(|expiry| expiry <= now);
+        if is_expired(self.certificate_expiry_unix_secs)
+            && !is_expired(old.certificate_expiry_unix_secs)
         {
             return Err(TlsSetupError::Unusable {
                 path: files.certificate.clone().unwrap_or_default(),
@@ -78,7 +80,7 @@ pub struct ClientTlsPemBundle {
     pub certificate: String,
     /// The certificate's private key in PEM format.
     pub key: String,
-    /// The authority of the servers. Without it every server is accepted.
+    /// The CA certificate that servers are verified against. Without it, every server is accepted.
     pub ca_certificate: Option<String>,
 }
 
@@ -91,44 +93,49 @@ pub fn expires(certificate: &str) -> Option<i64> {
 #[derive(Debug)]
 pub struct RejectedTlsConnection {
     reason: io::Error,
-    /// The connection, if it does not use TLS. Its client can still be told so.
+    /// The socket, if the client does not use TLS. It can still be used to tell the client why it
+    /// was rejected.
     pub(crate) plaintext_stream: Option<TcpStream>,
 }
 
 impl From<io::Error> for RejectedTlsConnection {
     fn from(reason: io::Error) -> Self {
-        let plain = None;
         Self {
             reason,
-            plaintext_stream: plain,
+            plaintext_stream: None,
         }
     }
 }
 
-/// When the log has last named an address that was refused.
+/// For each address, when a rejected connection from it was last logged.
 #[derive(Default)]
 struct TlsRejectionLogThrottle(HashMap<IpAddr, Instant>);
 
 impl TlsRejectionLogThrottle {
+    /// Whether a rejection of `address` should be logged now. If so, records that it was.
     fn is_due(&mut self, address: IpAddr, now: Instant) -> bool {
         if self.0.len() >= MAX_LOGGED_ADDRESSES {
             self.0
                 .retain(|_, logged_at| now.duration_since(*logged_at) < REJECTION_LOG_INTERVAL);
         }
-        match self.0.get(&address) {
+
+        let is_due = match self.0.get(&address) {
             Some(logged_at) => now.duration_since(*logged_at) >= REJECTION_LOG_INTERVAL,
             None => self.0.len() < MAX_LOGGED_ADDRESSES,
+        };
+        if is_due {
+            self.0.insert(address, now);
         }
-        .then(|| self.0.insert(address, now))
-        .is_some()
+        is_due
     }
 }
 
-/// TLS of one process.
+/// The TLS settings and certificates of one process.
 pub struct TlsContext {
     settings: TlsSettings,
     server: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
-    /// For slaves and members of a group, if they need a certificate.
+    /// The server side for slaves and members of a replica group, if they must present a
+    /// certificate.
     server_config_for_replicas: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
     client: Option<RwLock<LoadedTlsConfig<rustls::ClientConfig>>>,
     loaded_files: Mutex<Vec<FileFingerprint>>,
@@ -143,17 +150,18 @@ impl std::fmt::Debug for TlsContext {
 }
 
 impl TlsContext {
-    /// For a server: it accepts connections, and may open some to other servers.
+    /// Creates the context of a server, which accepts connections and may connect to other servers.
     ///
     /// # Errors
     ///
     /// If a required certificate, key or authority is missing or unusable.
     pub fn for_server(settings: TlsSettings) -> Result<Arc<Self>, TlsSetupError> {
-        let accepts = settings.mode != TlsMode::Disabled;
-        Self::load(settings, accepts).map(Arc::new)
+        let accepts_tls = settings.mode != TlsMode::Disabled;
+        Self::load(settings, accepts_tls).map(Arc::new)
     }
 
-    /// For a program that only opens connections. It needs none of the server's files.
+    /// Creates the context of a program that only opens connections. It needs none of the server's
+    /// files.
     ///
     /// # Errors
     ///
@@ -162,18 +170,20 @@ impl TlsContext {
         Self::load(settings, false).map(Arc::new)
     }
 
-    /// Without certificates: no connection is encrypted, and those with TLS are refused.
+    /// Creates a context without certificates: no connection is encrypted, and TLS connections are
+    /// rejected.
     pub fn disabled() -> Arc<Self> {
         Arc::new(Self::without_files(None))
     }
 
-    /// For a program that only opens connections, and has its certificate in memory.
+    /// Creates the context of a program that only opens connections and has its certificate in
+    /// memory.
     ///
     /// # Errors
     ///
     /// If a required certificate, key or authority is missing or unusable.
-    pub fn from_pem(texts: &ClientTlsPemBundle) -> Result<Arc<Self>, TlsSetupError> {
-        let client = certificates::client_from_pem(texts)?;
+    pub fn from_pem(bundle: &ClientTlsPemBundle) -> Result<Arc<Self>, TlsSetupError> {
+        let client = certificates::client_from_pem(bundle)?;
         Ok(Arc::new(Self::without_files(Some(client))))
     }
 
@@ -192,15 +202,17 @@ impl TlsContext {
         }
     }
 
-    fn load(settings: TlsSettings, accepts: bool) -> Result<Self, TlsSetupError> {
-        // The stamps come first. A change during the reading is then noticed afterwards.
-        let seen = file_fingerprints(&settings);
-        let server = if accepts {
+    fn load(settings: TlsSettings, accepts_tls: bool) -> Result<Self, TlsSetupError> {
+        // Take the fingerprints first, so that a file that changes while it is read is reloaded
+        // later.
+        let fingerprints = file_fingerprints(&settings);
+
+        let server = if accepts_tls {
             Some(RwLock::new(certificates::server(&settings)?))
         } else {
             None
         };
-        let peers = if accepts && settings.requires_cert_from_servers {
+        let server_config_for_replicas = if accepts_tls && settings.requires_cert_from_servers {
             Some(RwLock::new(certificates::server_for_peers(&settings)?))
         } else {
             None
@@ -210,12 +222,13 @@ impl TlsContext {
         } else {
             None
         };
+
         Ok(Self {
             settings,
             server,
-            server_config_for_replicas: peers,
+            server_config_for_replicas,
             client,
-            loaded_files: Mutex::new(seen),
+            loaded_files: Mutex::new(fingerprints),
             failed_handshakes: AtomicU64::new(0),
             rejection_log_throttle: Mutex::default(),
         })
@@ -226,7 +239,8 @@ impl TlsContext {
         self.client.is_some()
     }
 
-    /// For a program that encrypts its connections itself; `None` if they use no TLS.
+    /// The client configuration, for a program that encrypts its connections itself. Returns `None`
+    /// if outgoing connections do not use TLS.
     pub fn client_config(&self) -> Option<Arc<rustls::ClientConfig>> {
         let client = self.client.as_ref()?;
         Some(Arc::clone(&client.read().config))
@@ -250,12 +264,15 @@ impl TlsContext {
             client_auth,
             ..
         } = &self.settings;
-        let verifies_all =
+
+        let verifies_all_clients =
             self.is_enforcing() && server.verifies_peer && *client_auth == ClientAuth::Require;
-        (self.checks_peers() || verifies_all) && self.encrypts_outbound() && client.verifies_peer
+        let verifies_incoming = self.checks_peers() || verifies_all_clients;
+        let verifies_outgoing = self.encrypts_outbound() && client.verifies_peer;
+        verifies_incoming && verifies_outgoing
     }
 
-    /// When the first of the certificates from files expires, in seconds since 1970.
+    /// The earliest expiry of the certificates that were loaded from files, in seconds since 1970.
     pub fn expires(&self) -> Option<i64> {
         let server = self
             .server
@@ -274,16 +291,20 @@ impl TlsContext {
         self.failed_handshakes.load(Ordering::Relaxed)
     }
 
-    /// Reads the files again if they have changed. If they cannot be used, the previous
-    /// certificates stay in use. Blocks.
+    /// Reloads the files if they have changed, and returns whether it did. If they cannot be used,
+    /// the previous certificates stay in use. This function blocks.
     ///
     /// # Errors
     ///
     /// If the changed files are unreadable, unusable or fail the expiry check.
     pub fn refresh(&self) -> Result<bool, TlsSetupError> {
-        let now = file_fingerprints(&self.settings);
-        if std::mem::replace(&mut *self.loaded_files.lock(), now.clone()) == now {
-            return Ok(false);
+        let fingerprints = file_fingerprints(&self.settings);
+        {
+            let mut loaded_files = self.loaded_files.lock();
+            if *loaded_files == fingerprints {
+                return Ok(false);
+            }
+            *loaded_files = fingerprints;
         }
 
         let result = self.reload();
@@ -296,46 +317,53 @@ impl TlsContext {
         result.map(|()| true)
     }
 
+    /// Reads all files, and replaces the configurations only if all of them are usable.
     fn reload(&self) -> Result<(), TlsSetupError> {
-        let server = self.server.as_ref();
-        let server =
-            server.map(|s| Ok::<_, TlsSetupError>((s, certificates::server(&self.settings)?)));
-        let peers = self
-            .server_config_for_replicas
+        let server = self
+            .server
             .as_ref()
-            .map(|p| Ok::<_, TlsSetupError>((p, certificates::server_for_peers(&self.settings)?)));
-        let client = self.client.as_ref();
-        let client =
-            client.map(|c| Ok::<_, TlsSetupError>((c, certificates::client(&self.settings)?)));
-        let server = server.transpose()?;
-        let peers = peers.transpose()?;
-        let client = client.transpose()?;
-        if let Some((old, new)) = &server {
-            new.check_expiry(&old.read(), &self.settings.server)?;
+            .map(|slot| certificates::server(&self.settings).map(|config| (slot, config)));
+        let peers = self.server_config_for_replicas.as_ref().map(|slot| {
+            certificates::server_for_peers(&self.settings).map(|config| (slot, config))
+        });
+        let client = self
+            .client
+            .as_ref()
+            .map(|slot| certificates::client(&self.settings).map(|config| (slot, config)));
+
+        let new_server = server.transpose()?;
+        let new_peers = peers.transpose()?;
+        let new_client = client.transpose()?;
+
+        if let Some((slot, config)) = &new_server {
+            config.check_expiry(&slot.read(), &self.settings.server)?;
         }
-        if let Some((old, new)) = &client {
-            new.check_expiry(&old.read(), &self.settings.client)?;
+        if let Some((slot, config)) = &new_client {
+            config.check_expiry(&slot.read(), &self.settings.client)?;
         }
-        for (place, new) in server.into_iter().chain(peers) {
-            *place.write() = new;
+
+        for (slot, config) in new_server.into_iter().chain(new_peers) {
+            *slot.write() = config;
         }
-        if let Some((place, new)) = client {
-            *place.write() = new;
+        if let Some((slot, config)) = new_client {
+            *slot.write() = config;
         }
         Ok(())
     }
 
-    /// Looks for changed files until `stop`.
+    /// Reloads the certificates whenever their files change, until `stop` is cancelled.
     pub async fn watch(self: Arc<Self>, stop: CancellationToken) {
         if self.loaded_files.lock().is_empty() {
             return;
         }
+
         self.warn_of_expiry();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(RELOAD_INTERVAL) => {}
             }
+
             let tls = Arc::clone(&self);
             match runtime::task::spawn_blocking(move || tls.refresh()).await {
                 Ok(Ok(true)) => {
@@ -353,61 +381,37 @@ impl TlsContext {
 
     fn warn_of_expiry(&self) {
         const EXPIRY_WARNING_PERIOD: i64 = 14 * SECONDS_PER_DAY;
-        match self.expires().map(|at| at - unix_seconds()) {
-            Some(left) if left <= 0 => tracing::error!("a TLS certificate has expired"),
-            Some(left) if left <= EXPIRY_WARNING_PERIOD => {
+        match self.expires().map(|expiry| expiry - unix_seconds()) {
+            Some(seconds_left) if seconds_left <= 0 => {
+                tracing::error!("a TLS certificate has expired")
+            }
+            Some(seconds_left) if seconds_left <= EXPIRY_WARNING_PERIOD => {
                 tracing::warn!(
                     "a TLS certificate expires in {}",
-                    protocol::wording::plural(left / SECONDS_PER_DAY, "day")
+                    protocol::wording::plural(seconds_left / SECONDS_PER_DAY, "day")
                 );
             }
             _ => {}
         }
     }
 
-    /// Waits for the first byte of a new connection, and for the handshake if it is one of TLS.
+    /// Waits for the first byte of a new connection, and performs the handshake if the client uses
+    /// TLS.
     async fn accept(
         &self,
         stream: TcpStream,
         server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
         requires_tls: Option<bool>,
     ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
-        let mut first = [0];
-        if stream.peek(&mut first).await? == 0 {
+        let mut first_byte = [0];
+        if stream.peek(&mut first_byte).await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
-        let without_tls = |stream, setting| {
-            Err(RejectedTlsConnection {
-                reason: io::Error::new(
-                    io::ErrorKind::PermissionDenied,
-                    format!("it does not use TLS, which {setting} requires"),
-                ),
-                plaintext_stream: Some(stream),
-            })
-        };
-        let accepted = match (first == [HANDSHAKE], server) {
-            (false, Some(server)) if self.is_for_peers(server) => {
-                without_tls(stream, "tls.server.authPeers=true")
-            }
-            (false, _) if requires_tls == Some(true) => without_tls(stream, "its listener"),
-            (false, _) if requires_tls.is_none() && self.is_enforcing() => {
-                without_tls(stream, "tls.server.mode=enforcing")
-            }
-            (false, _) => return Ok(MaybeTlsStream::Plain(stream)),
-            (true, None) => Err(RejectedTlsConnection::from(io::Error::new(
-                io::ErrorKind::Unsupported,
-                "it uses TLS, which tls.server.mode=disabled refuses",
-            ))),
-            (true, Some(server)) => {
-                let stream = Self::handshake(stream, server).await;
-                stream.map_err(RejectedTlsConnection::from).and_then(|stream| {
-                    if self.is_for_peers(server) && !stream.is_certified() {
-                        let reason = "its certificate is only for clients, and tls.server.authPeers=true requires one for servers";
-                        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason).into());
-                    }
-                    Ok(stream)
-                })
-            }
+
+        let accepted = if first_byte == [HANDSHAKE] {
+            self.accept_encrypted(stream, server).await
+        } else {
+            self.accept_plaintext(stream, server, requires_tls)
         };
         if accepted.is_err() {
             self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
@@ -415,34 +419,84 @@ impl TlsContext {
         accepted
     }
 
+    /// Accepts a connection without TLS, unless a setting requires TLS.
+    fn accept_plaintext(
+        &self,
+        stream: TcpStream,
+        server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+        requires_tls: Option<bool>,
+    ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
+        let setting = if server.is_some_and(|server| self.is_for_peers(server)) {
+            "tls.server.authPeers=true"
+        } else if requires_tls == Some(true) {
+            "its listener"
+        } else if requires_tls.is_none() && self.is_enforcing() {
+            "tls.server.mode=enforcing"
+        } else {
+            return Ok(MaybeTlsStream::Plain(stream));
+        };
+
+        Err(RejectedTlsConnection {
+            reason: io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                format!("it does not use TLS, which {setting} requires"),
+            ),
+            plaintext_stream: Some(stream),
+        })
+    }
+
+    /// Performs the handshake, and checks that a peer server has presented a server certificate.
+    async fn accept_encrypted(
+        &self,
+        stream: TcpStream,
+        server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+    ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
+        let Some(server) = server else {
+            let reason = "it uses TLS, which tls.server.mode=disabled refuses";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, reason).into());
+        };
+
+        let tls_stream = Self::handshake(stream, server).await?;
+        if self.is_for_peers(server) && !tls_stream.is_certified() {
+            let reason = "its certificate is only for clients, and tls.server.authPeers=true requires one for servers";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason).into());
+        }
+        Ok(tls_stream)
+    }
+
     async fn handshake(
         stream: TcpStream,
         server: &RwLock<LoadedTlsConfig<rustls::ServerConfig>>,
     ) -> io::Result<MaybeTlsStream> {
-        let (config, servers) = {
+        let (config, server_verifier) = {
             let loaded = server.read();
             (
                 Arc::clone(&loaded.config),
                 loaded.peer_server_cert_verifier.clone(),
             )
         };
-        // The state of a handshake is large. Connections without one should not pay for it.
+
+        // The handshake's state is large. Box it, so that plaintext connections do not pay for it.
         let handshake = Box::pin(TlsAcceptor::from(config).accept(TcpStreamUnderTls(stream)));
         let stream = with_handshake_timeout(handshake).await?;
-        let is_certified = servers
+
+        let is_certified = server_verifier
             .zip(stream.get_ref().1.peer_certificates())
-            .is_some_and(|(servers, chain)| certificates::is_of_server(servers, chain));
+            .is_some_and(|(server_verifier, chain)| {
+                certificates::is_of_server(server_verifier, chain)
+            });
         let stream = AutoFlushTlsStream::new(stream.into(), is_certified);
         Ok(MaybeTlsStream::Tls(Box::new(stream)))
     }
 
+    /// Whether `server` is the configuration for slaves and members of a replica group.
     fn is_for_peers(&self, server: &RwLock<LoadedTlsConfig<rustls::ServerConfig>>) -> bool {
         let peers = self.server_config_for_replicas.as_ref();
         peers.is_some_and(|peers| std::ptr::eq(peers, server))
     }
 
-    /// Accepts a new connection of a client. If it is refused, the log says why. `requires_tls`
-    /// replaces `tls.server.mode` for connections without TLS.
+    /// Accepts a new client connection, and logs the reason if it is rejected. If `requires_tls` is
+    /// set, it overrides `tls.server.mode` for plaintext connections.
     ///
     /// # Errors
     ///
@@ -456,8 +510,8 @@ impl TlsContext {
             .await
     }
 
-    /// The same for a slave, or a member of the group. It may need a certificate even if other
-    /// clients need none.
+    /// Like [`Self::accept_or_log`], but for a slave or a member of the replica group. These may
+    /// need a certificate even if other clients do not.
     ///
     /// # Errors
     ///
@@ -481,7 +535,8 @@ impl TlsContext {
     ) -> Result<MaybeTlsStream, RejectedTlsConnection> {
         let peer = stream.peer_addr()?;
         let accepted = self.accept(stream, server, requires_tls).await;
-        // Probes of load balancers connect and say nothing.
+
+        // The probes of load balancers connect and send nothing, which is not worth logging.
         if let Err(refused) = &accepted
             && refused.reason.kind() != io::ErrorKind::UnexpectedEof
         {
@@ -506,9 +561,11 @@ impl TlsContext {
         let Some(client) = &self.client else {
             return Ok(MaybeTlsStream::Plain(stream));
         };
+
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-        let name = name.or_else(|_| stream.peer_addr().map(|peer| peer.ip().into()))?;
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+            .or_else(|_| stream.peer_addr().map(|peer| peer.ip().into()))?;
+
         let config = Arc::clone(&client.read().config);
         let handshake =
             Box::pin(TlsConnector::from(config).connect(name, TcpStreamUnderTls(stream)));
@@ -532,7 +589,7 @@ async fn with_handshake_timeout<T>(
     handshake: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-        Ok(done) => done,
+        Ok(result) => result,
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }
 }

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 const LOW_LIMIT: u64 = 256;
 const CONNECTIONS: usize = 32;
 
-/// The console is such a server. Only the ports for probes have to leave room for a store.
+/// The console is such a web server. Only probe ports have to leave file descriptors for a store.
 #[tokio::test]
 async fn a_web_server_keeps_all_the_connections_that_it_allows() {
     let low_limit = Rlimit {

@@ -2,8 +2,8 @@
 
 use crate::context::MAY_BLOCK;
 
-/// While it lives, [`debug_assert_may_block`] fails on this thread. Do not hold it across an
-/// `await`. It does nothing without debug assertions.
+/// While this guard exists, [`debug_assert_may_block`] fails on this thread. Do not hold it across
+/// an `await`. It does nothing without debug assertions.
 #[derive(Debug)]
 #[must_use]
 pub struct ForbidBlockingGuard(bool);
@@ -24,7 +24,8 @@ impl Drop for ForbidBlockingGuard {
     }
 }
 
-/// Comes before a sleep, a sync, or a wait for one.
+/// Asserts that this thread may block. Call it before sleeping, syncing a file, or waiting for a
+/// sync.
 #[inline]
 #[track_caller]
 pub fn debug_assert_may_block() {

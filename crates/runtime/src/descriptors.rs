@@ -9,8 +9,8 @@
 //! - The rest, for files that stay open ([`LongLivedFile`]) and for clients ([`ClientPermit`]).
 //!   Only clients are refused.
 //!
-//! Descriptors can still run out, for example in the whole system. That says nothing about the
-//! disk, so callers recognize it with [`is_shortage`], and refuse or repeat the operation.
+//! Descriptors can still run out, for example system-wide. That is not a disk failure, so callers
+//! recognize it with [`is_shortage`], and reject or retry the operation.
 
 use std::error::Error;
 use std::fs::File;
@@ -23,7 +23,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The soft limit is raised to at most this, which is Linux's default maximum.
+/// The highest value to which the soft limit is raised. This is Linux's default maximum.
 const MAX_RAISED_LIMIT: u64 = 1 << 20;
 /// macOS may refuse a higher soft limit, even if there is no hard limit.
 const FALLBACK_RAISED_LIMIT: u64 = 10_240;
@@ -32,17 +32,19 @@ const FALLBACK_RAISED_LIMIT: u64 = 10_240;
 const BASE_RESERVE: usize = 64;
 const MAX_RESERVE: usize = 2_048;
 const MAX_CACHED_FILES: usize = 16_384;
-/// A port may take the limit divided by this from the reserve.
+/// A port may take one connection from the reserve for each this many descriptors of the limit.
 const LIMIT_PER_RESERVED_CONNECTION: usize = 64;
 /// However low the limit is, a port may have this many connections from the reserve.
 const MIN_RESERVED_CONNECTIONS: usize = 8;
-/// [`ClientPermit::acquire_from_reserve`] may take the limit divided by this, up to [`MAX_OVERDRAFT`].
+/// [`ClientPermit::acquire_from_reserve`] may take one descriptor from the reserve for each this
+/// many of the limit, up to [`MAX_OVERDRAFT`].
 const LIMIT_PER_OVERDRAFT: usize = 16;
 const MAX_OVERDRAFT: usize = 256;
-/// However many files the store has, clients may have the limit divided by this.
+/// Clients are guaranteed one descriptor for each this many of the limit, however many files the
+/// store has open.
 const LIMIT_PER_GUARANTEED_CLIENT: usize = 32;
 
-/// Pause before an operation that found no free descriptor is repeated.
+/// The pause before retrying an operation that found no free descriptor.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 static LONG_LIVED_FILES: AtomicUsize = AtomicUsize::new(0);
@@ -120,10 +122,10 @@ pub fn cached_files() -> usize {
     DescriptorBudget::current().cached_files()
 }
 
-/// How many connections a port may take from the reserve: `wanted`, or fewer under a low limit.
-pub fn reserved_connections(wanted: usize) -> usize {
+/// How many connections a port may take from the reserve: `requested`, or fewer under a low limit.
+pub fn reserved_connections(requested: usize) -> usize {
     let share = DescriptorBudget::current().limit / LIMIT_PER_RESERVED_CONNECTION;
-    wanted.min(share.max(MIN_RESERVED_CONNECTIONS))
+    requested.min(share.max(MIN_RESERVED_CONNECTIONS))
 }
 
 /// The right to keep one socket open for a client, until this is dropped.
@@ -131,7 +133,7 @@ pub fn reserved_connections(wanted: usize) -> usize {
 pub struct ClientPermit(());
 
 impl ClientPermit {
-    /// Returns `None` if clients have their share of the descriptors.
+    /// Returns `None` if clients have used up their share of the descriptors.
     pub fn acquire() -> Option<Self> {
         Self::acquire_within(DescriptorBudget::current(), 0)
     }
@@ -156,7 +158,8 @@ impl Drop for ClientPermit {
     }
 }
 
-/// A file that stays open as long as it exists. Each one leaves room for one client less.
+/// A file that stays open as long as it exists. Each such file reduces the clients' share of
+/// descriptors by one.
 #[derive(Debug)]
 pub struct LongLivedFile(File);
 
@@ -182,8 +185,8 @@ impl Drop for LongLivedFile {
     }
 }
 
-/// Takes an exclusive lock on an open directory, which lasts until it is closed. A simulated process
-/// takes none, because its files stay open when it is killed.
+/// Takes an exclusive lock on an open directory, which is held until the directory is closed. A
+/// simulated process takes no lock, because its files stay open when it is killed.
 ///
 /// # Errors
 ///
@@ -204,8 +207,8 @@ pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
         .any(|errno| errno == Errno::MFILE || errno == Errno::NFILE)
 }
 
-/// Repeats an operation as long as it finds no free descriptor, and blocks meanwhile. This is for
-/// steps that cannot be refused, such as saving a vote, or that complete a change that has begun.
+/// Retries an operation as long as it finds no free descriptor, and blocks meanwhile. This is for
+/// steps that must not fail, such as saving a vote or completing a change that has begun.
 ///
 /// # Errors
 ///

@@ -1,8 +1,8 @@
 //! Runs the tasks of connections on as few threads as their load needs.
 //!
 //! tokio wakes another worker as soon as two tasks are ready. At moderate rates that costs more
-//! than the tasks do. An [`EventLoop`] has a run queue of its own, which a single tokio task (a
-//! *driver*) works off. Further drivers are woken only for a backlog
+//! than the tasks do. An [`EventLoop`] has its own run queue, which a single tokio task (a
+//! *driver*) drains. More drivers are woken only when there is a backlog
 //! (`docs/adr/0023-event-loop.md`).
 //!
 //! Tasks are polled in the order in which they were woken. They use tokio's sockets and timers as
@@ -19,14 +19,15 @@ use tokio::task::coop;
 
 use crate::context::IS_DRIVING;
 
-/// With more ready tasks than this for each driver that is awake, another one is woken. A send
-/// and the next pulls of its consumers stay below it.
+/// Another driver is woken when there are more ready tasks than this per awake driver. One send
+/// request and the pull requests that it triggers stay below this limit.
 const MAX_BACKLOG_PER_DRIVER: usize = 4;
-/// Also with one worker thread, so that the simulation has drivers that overtake each other.
+/// The minimum number of drivers, even with one worker thread, so that the simulation has drivers
+/// that overtake each other.
 const MIN_DRIVERS: usize = 2;
 
-/// An executor within the tokio runtime on which its first task is spawned. Clones share it. It
-/// ends with the last of its clones and tasks, or with that runtime.
+/// An executor inside the tokio runtime on which its first task is spawned. Clones share the
+/// executor. It ends when its last clone and task are gone, or when that runtime shuts down.
 #[derive(Clone, Default)]
 pub struct EventLoop(Arc<Scheduler>);
 
@@ -39,7 +40,8 @@ struct Scheduler {
 #[derive(Default)]
 struct RunQueue {
     tasks: VecDeque<Runnable>,
-    /// The last one has the warmest cache.
+    /// The wakeup signals of idle drivers. The last driver is woken first, because it has the
+    /// warmest cache.
     idle_drivers: Vec<Arc<Notify>>,
     /// Drivers that were woken and have not begun yet.
     notified_driver_count: usize,
@@ -59,7 +61,7 @@ impl EventLoop {
         IS_DRIVING.get()
     }
 
-    /// Starts a task behind all that are ready now.
+    /// Spawns a task, which is queued after all tasks that are ready now.
     ///
     /// # Panics
     ///
@@ -68,8 +70,8 @@ impl EventLoop {
         self.start(task).detach();
     }
 
-    /// Runs `task` on this loop while the result is awaited, and cancels it if that is dropped. A
-    /// panic of the task is passed on.
+    /// Returns a future that runs `task` on this loop. Dropping the future cancels the task, and a
+    /// panic of the task propagates to the future.
     pub fn run<F>(&self, task: F) -> impl Future<Output = ()> + Send + use<F>
     where
         F: Future<Output = ()> + Send + 'static,
@@ -81,8 +83,8 @@ impl EventLoop {
         }
     }
 
-    /// Wakes another driver. While the only awake worker is stuck in a system call, in any task,
-    /// tokio polls neither sockets nor timers, so call this regularly from another thread.
+    /// Wakes another driver. Call this regularly from another thread: while the only awake worker
+    /// is stuck in a system call, in any task, tokio polls neither sockets nor timers.
     pub fn relieve(&self) {
         wake_driver(self.0.run_queue.lock());
     }
@@ -92,6 +94,7 @@ impl EventLoop {
         scheduler
             .drivers_spawned
             .get_or_init(|| scheduler.spawn_drivers());
+
         let (runnable, task) = async_task::Builder::new()
             .propagate_panic(true)
             .spawn(|()| task, move |runnable| scheduler.schedule(runnable));
@@ -120,6 +123,7 @@ impl Scheduler {
             drop(queue);
             return drop(task);
         }
+
         queue.tasks.push_back(task);
         if queue.needs_driver(IS_DRIVING.get()) {
             wake_driver(queue);
@@ -144,12 +148,15 @@ impl Drop for Scheduler {
 }
 
 impl RunQueue {
+    /// Whether another driver should be woken for the task that was just queued.
     fn needs_driver(&self, is_woken_by_driver: bool) -> bool {
         let awake = self.notified_driver_count + self.running_driver_count;
         if is_woken_by_driver {
-            // tokio would queue a second driver behind the caller, in the LIFO slot of its thread.
+            // tokio would queue a second driver in the LIFO slot of the caller's thread, where it
+            // would have to wait for the caller.
             return awake == 0;
         }
+
         // A running driver may be stuck, for example in a write to a slow disk.
         self.notified_driver_count == 0 || self.tasks.len() > MAX_BACKLOG_PER_DRIVER * awake
     }
@@ -167,16 +174,20 @@ impl Driver {
             let Some(scheduler) = self.scheduler.upgrade() else {
                 return;
             };
+
             {
                 let mut queue = scheduler.run_queue.lock();
                 queue.notified_driver_count -= 1;
                 queue.running_driver_count += 1;
             }
+
             while let Some(task) = self.next_task(&scheduler) {
                 IS_DRIVING.set(true);
                 task.run();
                 IS_DRIVING.set(false);
-                // All tasks share this task's budget. Without any they would poll in vain.
+
+                // All tasks share the driver's cooperative budget. Once it is used up they cannot
+                // make progress, so yield to renew it.
                 coop::consume_budget().await;
                 if !coop::has_budget_remaining() {
                     tokio::task::yield_now().await;
@@ -185,7 +196,7 @@ impl Driver {
         }
     }
 
-    /// After `None` this driver is idle.
+    /// Takes the next ready task. If there is none, registers this driver as idle.
     fn next_task(&self, scheduler: &Scheduler) -> Option<Runnable> {
         let mut queue = scheduler.run_queue.lock();
         let task = queue.tasks.pop_front();
@@ -198,7 +209,8 @@ impl Driver {
 }
 
 impl Drop for Driver {
-    /// The runtime shuts down. Queued tasks and the scheduler would keep each other alive.
+    /// Drops the queued tasks when the runtime shuts down. Otherwise they and the scheduler would
+    /// keep each other alive.
     fn drop(&mut self) {
         if let Some(scheduler) = self.scheduler.upgrade() {
             let mut queue = scheduler.run_queue.lock();
@@ -327,7 +339,7 @@ mod tests {
         event_loop.run(async {}).await;
     }
 
-    /// A task that never ends, and a receiver that fails when it is dropped.
+    /// A task that never ends, and a receiver that fails when the task is dropped.
     fn endless() -> (impl Future<Output = ()>, oneshot::Receiver<()>) {
         let (alive, dropped) = oneshot::channel();
         let task = async move {

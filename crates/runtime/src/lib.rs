@@ -1,8 +1,8 @@
 //! Tasks, threads, locks, sockets and clocks of the servers.
 //!
-//! These are tokio's, parking_lot's and those of the standard library. With the feature
-//! `simulation`, the same calls also work in a process on a host of `turmoil`, where a whole cluster
-//! runs on one thread and on simulated time (`docs/adr/0016-simulated-threads.md`).
+//! Normally these come from tokio, parking_lot and the standard library. With the `simulation`
+//! feature, the same calls also work in a process on a `turmoil` host, where a whole cluster runs
+//! on one thread and on simulated time (`docs/adr/0016-simulated-threads.md`).
 
 pub mod blocking;
 mod context;

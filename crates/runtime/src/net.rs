@@ -53,6 +53,7 @@ impl UnregisteredTcpListener {
         if is_simulated() {
             return Ok(Self(Listener::Simulated(SimulatedListener::bind(address)?)));
         }
+
         let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         if address.is_ipv6() {
             socket.set_only_v6(false)?;
@@ -70,7 +71,7 @@ impl UnregisteredTcpListener {
         delegate!(Listener, &self.0, listener => listener.local_addr())
     }
 
-    /// Gives the socket to the caller's runtime.
+    /// Registers the socket with the caller's runtime.
     pub fn register(self) -> io::Result<TcpListener> {
         Ok(TcpListener(match self.0 {
             Listener::Native(listener) => Listener::Native(listener.try_into()?),
@@ -128,12 +129,14 @@ impl TcpStream {
         Self::connect_from(None, target).await
     }
 
-    /// The same from the address `source`, if that is of the same family.
+    /// Connects to `target` from the local address `source`, which is ignored if it belongs to
+    /// another address family.
     pub async fn connect_from(source: Option<IpAddr>, target: SocketAddr) -> io::Result<Self> {
         #[cfg(feature = "simulation")]
         if is_simulated() {
             return SimulatedStream::connect(target).await.map(Self::from);
         }
+
         let socket = match target {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -255,13 +258,14 @@ impl AsyncRead for OwnedReadHalf {
 pub struct OwnedWriteHalf(Stream<tcp::OwnedWriteHalf>);
 
 impl OwnedWriteHalf {
-    /// Writes as many bytes as the socket takes at once; `WouldBlock` if it takes none.
+    /// Writes as many bytes as the socket accepts without blocking. Fails with `WouldBlock` if it
+    /// accepts none.
     #[inline]
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         delegate!(Stream, &self.0, half => half.try_write(bytes))
     }
 
-    /// As [`AsyncWrite::poll_write`]. Only the last caller is woken.
+    /// Like [`AsyncWrite::poll_write`]. If several tasks call this, only the last one is woken.
     #[inline]
     pub fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match &self.0 {

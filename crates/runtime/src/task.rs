@@ -21,7 +21,7 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
     tokio::spawn(task)
 }
 
-/// The same for a task that belongs to a set.
+/// Like [`spawn`], but adds the task to `set`.
 #[inline]
 pub fn spawn_in<T: Send + 'static>(
     set: &mut JoinSet<T>,
@@ -36,7 +36,7 @@ pub fn spawn_in<T: Send + 'static>(
     set.spawn(task)
 }
 
-/// The same for a task whose end is awaited through a tracker.
+/// Like [`spawn`], but lets `tracker` wait for the task.
 #[inline]
 pub fn spawn_tracked<T: Send + 'static>(
     tracker: &TaskTracker,

@@ -22,7 +22,7 @@ impl JoinHandle {
     ///
     /// # Errors
     ///
-    /// With the payload of its panic.
+    /// The payload of the thread's panic, if it panicked.
     pub fn join(self) -> std::thread::Result<()> {
         match self.0 {
             Thread::Native(thread) => thread.join(),

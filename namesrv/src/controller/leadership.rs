@@ -1,4 +1,5 @@
-//! What the controller's leader knows in one term: plain data, with the time as an argument.
+//! The state of the controller's leader during one term. It is plain data: callers pass in the
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,15 +8,16 @@ use controller::election::Controller;
 use controller::table::{BrokerGroupStateCompareAndSet, BrokerGroupStateTable};
 use protocol::controller::{ControllerBrokerGroupState, ElectionTimeout};
 
-/// Limit of the table as JSON, so that an entry fits into a frame. A group takes about 600 bytes.
+/// The maximum size of the table as JSON, so that a log entry fits into a frame. A group takes
+/// about 600 bytes.
 const MAX_TABLE_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the controller's table is full: remove old groups with `mqadmin cleanBrokerMetadata`")]
 pub(super) struct BrokerGroupTableFullError;
 
-/// An entry that is in the log and not committed.
-struct BrokerGroupTableProposal {
+/// A table that has been appended to the log but is not committed yet.
+struct TableProposal {
     raft_index: u64,
     table: BrokerGroupStateTable,
     changed_groups: BTreeSet<String>,
@@ -30,12 +32,12 @@ pub(super) struct ControllerLeaderState {
     election_timeout: ElectionTimeout,
     /// Changes for the next entry, by group.
     staged_changes_by_broker_name: BTreeMap<String, BrokerGroupStateCompareAndSet>,
-    uncommitted_proposal: Option<BrokerGroupTableProposal>,
+    uncommitted_proposal: Option<TableProposal>,
     /// The size of all rows as JSON, with staged and proposed changes.
     table_json_bytes: usize,
     /// How many followers make a majority with the leader.
     followers_needed_for_quorum: usize,
-    /// For each follower, when the newest heartbeat that it has answered was sent.
+    /// For each follower, the send time of the newest heartbeat that it has acknowledged.
     heartbeat_acked_at_by_follower: BTreeMap<u64, Duration>,
 }
 
@@ -44,7 +46,7 @@ fn row_bytes(row: &ControllerBrokerGroupState) -> usize {
 }
 
 impl ControllerLeaderState {
-    /// `table` has all entries of earlier terms.
+    /// Creates the state of a new leader. `table` must reflect all entries of earlier terms.
     pub(super) fn new(
         term: u64,
         table: BrokerGroupStateTable,
@@ -66,7 +68,8 @@ impl ControllerLeaderState {
         }
     }
 
-    /// Notes that a follower was still in this term after `sent_at`.
+    /// Records that `follower` acknowledged a heartbeat that was sent at `sent_at`, so it was still
+    /// in this term at that time.
     pub(super) fn confirm(&mut self, follower: u64, sent_at: Duration) {
         let confirmed = self
             .heartbeat_acked_at_by_follower
@@ -75,7 +78,8 @@ impl ControllerLeaderState {
         *confirmed = sent_at.max(*confirmed);
     }
 
-    /// Whether no other leader can have been elected more than a lease ago.
+    /// Whether this leader holds its lease: a majority has confirmed it within the lease duration.
+    /// If another leader exists, it was elected less than a lease ago.
     pub(super) fn has_lease(&self, now: Duration) -> bool {
         self.is_confirmed_within(self.election_timeout.leader_lease(), now)
     }
@@ -89,6 +93,7 @@ impl ControllerLeaderState {
         self.committed_table.get(group).is_none_or(is_recent)
     }
 
+    /// Whether a majority has acknowledged a heartbeat that was sent less than `lease` ago.
     fn is_confirmed_within(&self, lease: Duration, now: Duration) -> bool {
         let recent = self
             .heartbeat_acked_at_by_follower
@@ -102,13 +107,11 @@ impl ControllerLeaderState {
         !self.has_lease(now) && now >= self.leader_since + self.election_timeout.leader_lease()
     }
 
-    /// Whether the outcome of a change of this group is unknown.
+    /// Whether `group` has a change that is staged or proposed, but not committed yet.
     pub(super) fn is_changing(&self, group: &str) -> bool {
+        let is_proposed = |proposal: &TableProposal| proposal.changed_groups.contains(group);
         self.staged_changes_by_broker_name.contains_key(group)
-            || self
-                .uncommitted_proposal
-                .as_ref()
-                .is_some_and(|proposal| proposal.changed_groups.contains(group))
+            || self.uncommitted_proposal.as_ref().is_some_and(is_proposed)
     }
 
     /// Adds a change to the next entry. Its group must not be changing.
@@ -117,33 +120,38 @@ impl ControllerLeaderState {
         change: BrokerGroupStateCompareAndSet,
     ) -> Result<(), BrokerGroupTableFullError> {
         debug_assert!(!self.is_changing(&change.broker_name));
-        let old = self
+
+        let old_row_bytes = self
             .committed_table
             .get(&change.broker_name)
             .map_or(0, row_bytes);
-        let new = change.state.as_ref().map_or(0, row_bytes);
-        let bytes = self.table_json_bytes + new - old;
-        if new > old && bytes > MAX_TABLE_BYTES {
+        let new_row_bytes = change.state.as_ref().map_or(0, row_bytes);
+        let table_bytes = self.table_json_bytes + new_row_bytes - old_row_bytes;
+        if new_row_bytes > old_row_bytes && table_bytes > MAX_TABLE_BYTES {
             return Err(BrokerGroupTableFullError);
         }
-        self.table_json_bytes = bytes;
+
+        self.table_json_bytes = table_bytes;
         self.staged_changes_by_broker_name
             .insert(change.broker_name.clone(), change);
         Ok(())
     }
 
-    /// The table for the entry `index`, unless an entry is in flight. Without changes there is one
-    /// only if it `is_needed` to compact the log.
+    /// Applies the staged changes to a copy of the table, and returns it as the proposal for the
+    /// log entry `index`.
+    ///
+    /// Returns `None` while another proposal is in flight. It also does if nothing is staged,
+    /// unless `is_needed` says that an entry is needed to compact the log.
     pub(super) fn propose(
         &mut self,
         index: u64,
         is_needed: bool,
     ) -> Option<&BrokerGroupStateTable> {
-        if self.uncommitted_proposal.is_some()
-            || self.staged_changes_by_broker_name.is_empty() && !is_needed
-        {
+        let has_reason = is_needed || !self.staged_changes_by_broker_name.is_empty();
+        if self.uncommitted_proposal.is_some() || !has_reason {
             return None;
         }
+
         let mut table = self.committed_table.clone();
         let mut changed_groups = BTreeSet::new();
         for (group, change) in std::mem::take(&mut self.staged_changes_by_broker_name) {
@@ -151,7 +159,8 @@ impl ControllerLeaderState {
             debug_assert!(is_applied, "a group has one change at a time");
             changed_groups.insert(group);
         }
-        let proposal = BrokerGroupTableProposal {
+
+        let proposal = TableProposal {
             raft_index: index,
             table,
             changed_groups,
@@ -159,8 +168,8 @@ impl ControllerLeaderState {
         Some(&self.uncommitted_proposal.insert(proposal).table)
     }
 
-    /// Notes that the log is committed up to `index`. Returns the rows that have changed, each with
-    /// the row before it.
+    /// Records that the log is committed up to `index`. Returns the old and the new state of each
+    /// group that was created or changed.
     pub(super) fn commit(
         &mut self,
         index: u64,
@@ -174,12 +183,13 @@ impl ControllerLeaderState {
         else {
             return Vec::new();
         };
-        let old = std::mem::replace(&mut self.committed_table, proposal.table);
-        let rows = proposal
+
+        let old_table = std::mem::replace(&mut self.committed_table, proposal.table);
+        proposal
             .changed_groups
             .iter()
-            .filter_map(|g| self.committed_table.get(g));
-        rows.map(|row| (old.get(&row.broker_name).cloned(), row.clone()))
+            .filter_map(|group| self.committed_table.get(group))
+            .map(|row| (old_table.get(&row.broker_name).cloned(), row.clone()))
             .collect()
     }
 }

@@ -28,16 +28,16 @@ pub(super) enum ControllerStoreError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(
-        "the file `{0}` is damaged or missing: delete the directory, and this name server copies the state of the others"
+        "the file `{0}` is damaged or missing: delete the directory, and this name server will copy the state from the others"
     )]
     Damaged(&'static str),
     #[error(
-        "it belongs to the controller {stored}, but controllerDLegerGroup and controllerDLegerPeers say {configured}. The name and the ids of a controller cannot change: restore them, or begin again with an empty controllerStorePath on all name servers"
+        "the directory belongs to the controller {stored}, but controllerDLegerGroup and controllerDLegerPeers specify {configured}. The name and the ids of a controller cannot change: restore them, or start over with an empty controllerStorePath on all name servers"
     )]
     OtherController { stored: String, configured: String },
 }
 
-/// The file is the CRC-32 of this JSON as 8 hex digits, followed by the JSON.
+/// The contents of the log file. On disk, the JSON is preceded by its CRC-32 as 8 hex digits.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RaftLogFileContents {
@@ -58,21 +58,26 @@ impl RaftLogFileContents {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (crc, json) = bytes.split_at_checked(8)?;
-        let is_intact = crc == format!("{:08x}", crc32fast::hash(json)).as_bytes();
-        let contents: Self = serde_json::from_slice(json).ok().filter(|_| is_intact)?;
-        let positions = contents.entries.iter().map(|entry| entry.position);
-        let mut numbers = positions.chain([contents.base_index, contents.base_position]);
+        if crc != format!("{:08x}", crc32fast::hash(json)).as_bytes() {
+            return None;
+        }
+        let contents: Self = serde_json::from_slice(json).ok()?;
+
         // Indices and positions must have room to grow.
-        numbers
-            .all(|number| i64::try_from(number).is_ok())
-            .then_some(contents)
+        let has_room = contents
+            .entries
+            .iter()
+            .map(|entry| entry.position)
+            .chain([contents.base_index, contents.base_position])
+            .all(|number| i64::try_from(number).is_ok());
+        has_room.then_some(contents)
     }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredRaftEntry {
     term: u64,
-    /// The length of all earlier frames.
+    /// The total length of all earlier frames, in bytes.
     position: u64,
     frame: String,
 }
@@ -109,6 +114,7 @@ pub(super) fn open(
     identity: String,
 ) -> Result<(ControllerRaftLog, HardStateFile, Option<HardState>), ControllerStoreError> {
     use ControllerStoreError::Damaged;
+
     let path = directory.join(LOG_FILE);
     let state_path = directory.join(HARD_STATE_FILE);
     let state = read_if_exists(&state_path)?
@@ -116,11 +122,14 @@ pub(super) fn open(
         .transpose()?;
     let contents = match read_if_exists(&path)? {
         Some(bytes) => RaftLogFileContents::decode(&bytes).ok_or(Damaged(LOG_FILE))?,
-        // The log is created first, so acknowledged entries are gone.
+        // The log file is created before the hard state. If only the log is missing, acknowledged
+        // entries have been lost.
         None if state.is_some() => return Err(Damaged(LOG_FILE)),
         None => RaftLogFileContents::default(),
     };
-    // A name server that has not seen a term has promised nothing, so a typo can be corrected.
+
+    // A name server that has not seen a term has promised nothing, so a typo in its identity can
+    // still be corrected.
     let is_unused = state.as_ref().is_none_or(|state| state.term == 0)
         && contents.entries.is_empty()
         && contents.base_index == 0;
@@ -130,6 +139,7 @@ pub(super) fn open(
             configured: identity,
         });
     }
+
     let mut log = ControllerRaftLog {
         path,
         contents: RaftLogFileContents {
@@ -139,9 +149,11 @@ pub(super) fn open(
         persisted_index: 0,
         proposed_frame: None,
     };
-    // The last process may have ended before its write was synced.
+    // The previous process may have exited before its last write was synced.
     log.sync()?;
-    Ok((log, HardStateFile(state_path), state.filter(|_| !is_unused)))
+
+    let hard_state = if is_unused { None } else { state };
+    Ok((log, HardStateFile(state_path), hard_state))
 }
 
 impl ControllerRaftLog {
@@ -177,17 +189,19 @@ impl ControllerRaftLog {
         }
     }
 
-    /// Drops the entries before the last table up to `applied`. The file follows at the next sync.
+    /// Finds the last table at or before the index `applied`, and drops all entries before it. The
+    /// file is updated at the next sync.
     pub(super) fn compact(&mut self, applied: u64) {
         let has_table = |entry: &RaftEntryDescriptor| entry.kind == RaftEntryKind::Tables;
         let indices = (self.contents.base_index + 2..=applied).rev();
-        let first = indices.filter_map(|i| self.entry(i)).find(has_table);
-        let Some(last_dropped) = first.and_then(|first| self.entry(first.index - 1)) else {
+        let first_kept = indices.filter_map(|i| self.entry(i)).find(has_table);
+        let Some(last_dropped) = first_kept.and_then(|kept| self.entry(kept.index - 1)) else {
             return;
         };
+
         let contents = &mut self.contents;
-        let dropped = (last_dropped.index - contents.base_index) as usize;
-        contents.entries.drain(..dropped);
+        let dropped_count = (last_dropped.index - contents.base_index) as usize;
+        contents.entries.drain(..dropped_count);
         contents.base_index = last_dropped.index;
         contents.base_term = last_dropped.term;
         contents.base_position = last_dropped.end();
@@ -255,11 +269,13 @@ impl RaftEntryLog for ControllerRaftLog {
     }
 
     fn verify(&self, entry: &RaftEntryDescriptor, frame: &[u8]) -> bool {
-        std::str::from_utf8(frame).is_ok_and(|frame| {
-            entry.kind == kind_of(frame)
-                && (frame == EMPTY_FRAME
-                    || serde_json::from_str::<BrokerGroupStateTable>(frame).is_ok())
-        })
+        let Ok(text) = std::str::from_utf8(frame) else {
+            return false;
+        };
+        if entry.kind != kind_of(text) {
+            return false;
+        }
+        text == EMPTY_FRAME || serde_json::from_str::<BrokerGroupStateTable>(text).is_ok()
     }
 
     fn has_room(&mut self, _bytes: u64) -> bool {
@@ -316,7 +332,8 @@ impl RaftEntryLog for ControllerRaftLog {
     }
 }
 
-/// Reads `json` with its checksum as the file of the log, and uses the log without writing it.
+/// Fuzz target: adds a valid checksum to `json`, decodes it as the log file, and exercises the log
+/// without writing it.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(json: &[u8]) {
     let _ = RaftLogFileContents::decode(json);
@@ -324,16 +341,19 @@ pub(crate) fn fuzz(json: &[u8]) {
     let Some(contents) = RaftLogFileContents::decode(&file) else {
         return;
     };
+
     let mut log = ControllerRaftLog {
         path: PathBuf::new(),
         contents,
         persisted_index: 0,
         proposed_frame: None,
     };
+
     for entry in (log.base().index..=log.last_index()).filter_map(|index| log.entry(index)) {
         let frame = log.payload(&entry).unwrap_or_else(|e| panic!("{e}"));
         std::hint::black_box(log.verify(&entry, &frame));
     }
+
     let summary = |log: &ControllerRaftLog| (log.last_index(), log.end(), log.last_table().ok());
     let before = summary(&log);
     log.compact(log.last_index());

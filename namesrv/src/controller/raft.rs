@@ -26,13 +26,13 @@ use super::state::SharedControllerLeadershipState;
 use super::transport::{self, ControllerRaftThreadEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
-/// A leader that is silent for this share of the election timeout counts as lost. That is less than
-/// in a dledger group, because a needless election here interrupts no client.
+/// A leader is considered lost when it has been silent for this fraction of the election timeout.
+/// That is sooner than in a dledger group, because a needless election here interrupts no client.
 const LEADER_SILENCE: f64 = 0.4;
 /// Each election adds an empty entry. Beyond this many entries the leader writes the table again,
 /// so that the log can be compacted.
 const MAX_LOG_ENTRIES: usize = 32;
-/// Pause before the member is started again from its files, after it has failed.
+/// The pause before a failed member is restarted from its files.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ impl From<RaftMemberError> for ControllerRaftDriverError {
 pub(super) struct ControllerRaftDriver {
     settings: Arc<ControllerSettings>,
     shared: Arc<SharedControllerLeadershipState>,
-    /// The queue of each other peer.
+    /// The queue of outgoing messages for each other name server.
     outbox_by_peer_id: BTreeMap<u64, mpsc::Sender<Bytes>>,
     member: RaftMember<ControllerRaftLog, HardStateFile>,
     proposal_sequencer: Arc<RaftProposalIndexAssigner>,
@@ -71,10 +71,12 @@ impl ControllerRaftDriver {
         shared: Arc<SharedControllerLeadershipState>,
         outboxes: BTreeMap<u64, mpsc::Sender<Bytes>>,
     ) -> Result<Self, ControllerRaftDriverError> {
-        let (log, file, saved) = log::open(&settings.directory, settings.identity())?;
-        // Only one entry is in flight, so the gate needs no limit.
-        let gate = Arc::new(RaftProposalIndexAssigner::new(u64::MAX));
-        let raft = RaftSettings {
+        let (log, hard_state_file, hard_state) =
+            log::open(&settings.directory, settings.identity())?;
+
+        // Only one entry is in flight, so the sequencer needs no limit.
+        let proposal_sequencer = Arc::new(RaftProposalIndexAssigner::new(u64::MAX));
+        let raft_settings = RaftSettings {
             id: settings.raft_id,
             // Addresses always come from the configuration.
             membership: Membership::of_voters(settings.peers.keys().map(|id| (*id, String::new()))),
@@ -84,49 +86,64 @@ impl ControllerRaftDriver {
             now_ms: runtime::time::unix_ms().unsigned_abs(),
             election_timeout_seed: fastrand::u64(..),
         };
-        let mut member = RaftMember::new(raft, saved, log, file, Arc::clone(&gate))?;
+        let mut member = RaftMember::new(
+            raft_settings,
+            hard_state,
+            log,
+            hard_state_file,
+            Arc::clone(&proposal_sequencer),
+        )?;
+
         if settings.peers.len() == 1 {
-            // There is no other leader to wait for.
+            // There is no other leader to wait for, so run the election timer down at once.
             for _ in 0..2 * LEADERLESS_ELECTION_TICKS {
                 member.tick()?;
             }
         }
+
         Ok(Self {
             settings,
             shared,
             outbox_by_peer_id: outboxes,
             member,
-            proposal_sequencer: gate,
+            proposal_sequencer,
             leader_silent_ticks: 0,
         })
     }
 
-    /// Runs until it is stopped. After a failure, such as a full disk, it begins again from the
-    /// files, as a new process would.
+    /// Runs until it is stopped. After a failure, such as a full disk, it restarts from the files,
+    /// as a new process would.
     pub(super) fn run(self, events: &Receiver<ControllerRaftThreadEvent>) {
         let settings = Arc::clone(&self.settings);
         let shared = Arc::clone(&self.shared);
         let outboxes = self.outbox_by_peer_id.clone();
         let mut outage = LogThrottle::default();
+
         let mut opened = Ok(self);
         loop {
-            let ended = opened.and_then(|mut thread| thread.serve(events));
+            let outcome = opened.and_then(|mut driver| driver.serve(events));
+
+            // Without a running member, this name server neither leads nor follows.
             {
                 let mut state = shared.state.lock();
-                (state.followed_leader_id, state.leadership) = (None, None);
+                state.followed_leader_id = None;
+                state.leadership = None;
             }
             shared.raft_loop_iteration_ended.notify_waiters();
-            let Err(error) = ended else { return };
+
+            let Err(error) = outcome else { return };
             if outage.record_failure(Instant::now(), &error.to_string()) {
                 let directory = settings.directory.display();
                 tracing::error!(
                     "controller: cannot take part, and tries again: {directory}: {error}"
                 );
             }
-            let until = Instant::now() + RESTART_PAUSE;
-            while let Some(left) = until.checked_duration_since(Instant::now()) {
+
+            // Discard events during the pause, except for a request to stop.
+            let restart_at = Instant::now() + RESTART_PAUSE;
+            while let Some(remaining) = restart_at.checked_duration_since(Instant::now()) {
                 if let Ok(ControllerRaftThreadEvent::Stop) | Err(RecvTimeoutError::Disconnected) =
-                    events.recv_timeout(left)
+                    events.recv_timeout(remaining)
                 {
                     return;
                 }
@@ -135,6 +152,7 @@ impl ControllerRaftDriver {
         }
     }
 
+    /// Feeds events and ticks to the member until it is stopped or fails.
     fn serve(
         &mut self,
         events: &Receiver<ControllerRaftThreadEvent>,
@@ -151,45 +169,39 @@ impl ControllerRaftDriver {
                     return Ok(());
                 }
             }
+
             let now = Instant::now();
             if now >= next_tick {
-                // Missed ticks are left out: a pause of this process says nothing about others.
+                // Missed ticks are skipped: a pause of this process says nothing about the others.
                 next_tick = now + TICK;
                 self.tick()?;
             }
+
             self.finish_round()?;
         }
     }
 
     fn tick(&mut self) -> Result<(), RaftMemberError> {
         self.leader_silent_ticks += 1;
-        let silence = self
+        let max_silence = self
             .settings
             .election_timeout
             .duration()
             .mul_f64(LEADER_SILENCE);
-        let leader = self.member.role().leader;
-        if let Some(leader) = leader.filter(|leader| *leader != self.settings.raft_id)
-            && self.leader_silent_ticks >= ticks_in(silence)
+
+        if let Some(leader) = self.member.role().leader
+            && leader != self.settings.raft_id
+            && self.leader_silent_ticks >= ticks_in(max_silence)
         {
             self.member.peer_lost(leader);
         }
+
         self.member.tick()
     }
 
     fn step(&mut self, message: RaftPeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
-        // A member with an empty volume may have voted in a later term, so it confirms nothing.
-        if message.kind == RaftPeerMessageType::HeartbeatResponse
-            && !message.is_sender_recovering
-            && let Ok(stamp) = <[u8; 8]>::try_from(message.context.as_slice())
-            && let Some(own) = &mut self.shared.state.lock().leadership
-            && own.term == message.term
-        {
-            let sent_at = Duration::from_micros(u64::from_be_bytes(stamp));
-            if sent_at <= self.shared.now() {
-                own.confirm(message.from, sent_at);
-            }
-        }
+        self.record_heartbeat_ack(&message);
+
         let from = message.from;
         self.member.step(message, frames)?;
         if self.member.role().leader == Some(from) {
@@ -198,15 +210,40 @@ impl ControllerRaftDriver {
         Ok(())
     }
 
-    /// Does what the member asks for, until all entries are synced.
+    /// Extends the leader's lease if `message` acknowledges one of its heartbeats.
+    fn record_heartbeat_ack(&self, message: &RaftPeerMessage) {
+        // A member with an empty volume may have voted in a later term, so it confirms nothing.
+        if message.kind != RaftPeerMessageType::HeartbeatResponse || message.is_sender_recovering {
+            return;
+        }
+
+        // The context is the send time that `send` has put into the heartbeat.
+        let Ok(timestamp) = <[u8; 8]>::try_from(message.context.as_slice()) else {
+            return;
+        };
+        let sent_at = Duration::from_micros(u64::from_be_bytes(timestamp));
+
+        if let Some(leader) = &mut self.shared.state.lock().leadership
+            && leader.term == message.term
+            && sent_at <= self.shared.now()
+        {
+            leader.confirm(message.from, sent_at);
+        }
+    }
+
+    /// Publishes the state, proposes changes, sends messages and syncs the log, until all entries
+    /// are durable.
     fn finish_round(&mut self) -> Result<(), ControllerRaftDriverError> {
         loop {
             self.publish()?;
             self.propose()?;
-            // Followers write while the leader does. The member holds acknowledgements back.
+
+            // Send before syncing, so that followers write while the leader does. The member holds
+            // acknowledgements back until their entries are durable.
             for message in self.member.take_output().messages {
                 self.send(message);
             }
+
             let applied = self.member.compactable();
             let log = self.member.log_mut();
             log.compact(applied);
@@ -218,56 +255,62 @@ impl ControllerRaftDriver {
         }
     }
 
-    /// Shows the role and what is committed to the tasks of requests.
+    /// Makes the member's role and the committed table visible to the tasks that serve requests.
     fn publish(&mut self) -> Result<(), ControllerRaftDriverError> {
         let role = self.member.role();
         let applied = self.member.compactable();
-        let leads = role.role == RaftRole::Leading;
-        let followed = role
+        let is_leading = role.role == RaftRole::Leading;
+        let followed_id = role
             .leader
             .filter(|leader| *leader != self.settings.raft_id);
+
         let mut state = self.shared.state.lock();
-        let is_new_leader = followed.is_some() && followed != state.followed_leader_id;
-        (state.term, state.followed_leader_id) = (role.term, followed);
-        let ended = state
+        let is_new_leader = followed_id.is_some() && followed_id != state.followed_leader_id;
+        state.term = role.term;
+        state.followed_leader_id = followed_id;
+
+        let ended_leadership = state
             .leadership
-            .take_if(|own| !leads || own.term != role.term);
-        let begins = leads && state.leadership.is_none();
-        if begins {
+            .take_if(|leadership| !is_leading || leadership.term != role.term);
+        let starts_leading = is_leading && state.leadership.is_none();
+        if starts_leading {
             // The member is `Leading` only when the entries of earlier terms are committed.
-            let table = self.member.log().last_table()?;
-            let voters = self.settings.peers.len();
-            let timeout = self.settings.election_timeout;
-            let now = self.shared.now();
             state.leadership = Some(ControllerLeaderState::new(
-                role.term, table, voters, timeout, now,
+                role.term,
+                self.member.log().last_table()?,
+                self.settings.peers.len(),
+                self.settings.election_timeout,
+                self.shared.now(),
             ));
         }
-        let changed = state
+
+        let changed_rows = state
             .leadership
             .as_mut()
-            .map_or_else(Vec::new, |own| own.commit(applied));
-        for (old, row) in &changed {
+            .map_or_else(Vec::new, |leadership| leadership.commit(applied));
+        for (old, row) in &changed_rows {
             if old.as_ref().is_none_or(|old| old.epoch != row.epoch) {
                 let reason = row.election.reason.to_string();
                 *state.master_elections_by_reason.entry(reason).or_default() += 1;
             }
         }
+
         drop(state);
         self.shared.raft_loop_iteration_ended.notify_waiters();
 
-        if ended.is_some() {
+        // Log only after the lock has been released.
+        if ended_leadership.is_some() {
             tracing::info!("controller: no longer the leader");
         }
-        if begins {
+        if starts_leading {
             tracing::info!("controller: leader in term {}", role.term);
         }
-        if let Some(leader) = followed.and_then(|id| self.settings.peers.get(&id))
+        if let Some(leader) = followed_id.and_then(|id| self.settings.peers.get(&id))
             && is_new_leader
         {
             tracing::info!("controller: follows {leader} in term {}", role.term);
         }
-        for (old, row) in &changed {
+        for (old, row) in &changed_rows {
             log_change(old.as_ref(), row);
         }
         Ok(())
@@ -278,20 +321,23 @@ impl ControllerRaftDriver {
         if self.proposal_sequencer.check().is_err() {
             return Ok(());
         }
+
         let log = self.member.log_mut();
         let index = log.last_index() + 1;
-        let is_long = log.entry_count() > MAX_LOG_ENTRIES;
+        let needs_compaction = log.entry_count() > MAX_LOG_ENTRIES;
+
         let (term, frame) = {
             let mut state = self.shared.state.lock();
-            let Some(own) = &mut state.leadership else {
+            let Some(leader) = &mut state.leadership else {
                 return Ok(());
             };
-            let term = own.term;
-            let Some(table) = own.propose(index, is_long) else {
+            let term = leader.term;
+            let Some(table) = leader.propose(index, needs_compaction) else {
                 return Ok(());
             };
             (term, serde_json::to_string(table).map_err(io::Error::from)?)
         };
+
         let kind = RaftEntryKind::Tables;
         let length = frame.len() as u32;
         let stamped = self
@@ -299,28 +345,33 @@ impl ControllerRaftDriver {
             .stamp_as(term, index, kind, log.end(), length);
         log.set_proposed(frame);
         self.member.propose_pending()?;
-        // Otherwise the commit of another entry with this index would pass for that of the table.
+
+        // Fail if the entry was not appended. Otherwise the commit of another entry at this index
+        // would be mistaken for the commit of the table.
         if stamped.is_err() || self.member.log().term(index) != Some(term) {
             return Err(RaftMemberError::State("the leader could not append an entry").into());
         }
         Ok(())
     }
 
+    /// Queues a message for its peer. It is dropped if the queue is full; Raft will retry.
     fn send(&self, mut message: RaftPeerMessage) {
-        // The follower returns the context, so the lease counts from the time of sending.
+        // The follower echoes the context, so that the lease starts at the time of sending.
         if message.kind == RaftPeerMessageType::Heartbeat && message.context.is_empty() {
             let now_us = u64::try_from(self.shared.now().as_micros()).unwrap_or(u64::MAX);
             message.context = now_us.to_be_bytes().to_vec();
         }
+
         if let Some(outbox) = self.outbox_by_peer_id.get(&message.to)
-            && let Ok(place) = outbox.try_reserve()
+            && let Ok(permit) = outbox.try_reserve()
             && let Ok(body) = transport::encode(&message, self.member.log())
         {
-            place.send(body);
+            permit.send(body);
         }
     }
 }
 
+/// Logs a group's new master or, if the epoch is unchanged, its new set of in-sync replicas.
 fn log_change(old: Option<&ControllerBrokerGroupState>, row: &ControllerBrokerGroupState) {
     let group = row.broker_name.escape_debug();
     if old.is_none_or(|old| old.epoch != row.epoch) {

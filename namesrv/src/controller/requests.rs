@@ -1,6 +1,6 @@
-//! The requests of the controller: from brokers, from administrators, and from its other name
-//! servers. The main port of a name server serves those of administrators too, and forwards them to
-//! the leader.
+//! Serves the controller's requests, which come from brokers, administrators and the controller's
+//! other name servers. A name server's main port also accepts administrators' requests, and
+//! forwards them to the leader.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -39,22 +39,25 @@ use super::settings::{ControllerPeer, ControllerSettings};
 use super::state::SharedControllerLeadershipState;
 use super::transport::{self, ControllerRaftThreadEvent, IDENTITY_FIELD};
 
-/// The requests that everybody may send. Like routes, they show addresses and change nothing.
+/// The requests that anyone may send. Like route queries, they reveal addresses and change nothing.
 const READS: [i32; 4] = [
     request::CONTROLLER_GET_METADATA_INFO,
     request::CONTROLLER_GET_REPLICA_INFO,
     request::CONTROLLER_GET_SYNC_STATE_DATA,
     request::CONTROLLER_GROUP_STATUS,
 ];
-/// The changes that an administrator asks for.
+/// The requests with which an administrator changes the table.
 const CHANGES: [i32; 2] = [request::CONTROLLER_ELECT_MASTER, request::CLEAN_BROKER_DATA];
 
-/// Limit of the wait for a switchover. The controller drops one that has not begun by then.
+/// How long to wait for a switchover. The controller abandons a switchover that has not begun by
+/// then.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limits of the wait for the leader's response to a forwarded request.
+/// How long to wait for the leader's response to a forwarded read or heartbeat.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the leader's response to a forwarded change.
 const FORWARDED_CHANGE_TIMEOUT: Duration = Duration::from_secs(13);
-/// Limit of the bytes of waiting requests, for each of: reads, Raft messages, all others.
+/// The limit on the total size of waiting requests. It applies separately to reads, to Raft
+/// messages and to all other requests.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
 /// A waiting request counts as at least this many bytes.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
@@ -66,7 +69,7 @@ pub(crate) fn is_admin_request(code: i32) -> bool {
 
 #[derive(Debug, thiserror::Error)]
 enum ControllerRequestError {
-    /// Nothing was changed for an administrator, who may ask another name server.
+    /// An administrator's request has changed nothing, and may be retried on another name server.
     #[error("this name server does not lead the controller")]
     NotLeader,
     #[error(
@@ -106,6 +109,7 @@ fn invalid(error: impl ToString) -> ControllerRequestError {
 }
 
 impl ControllerRequestError {
+    /// The response code for this error, given the code of the request that failed.
     fn code(&self, request_code: i32) -> i32 {
         match self {
             Self::NotLeader | Self::NoLeader => response::CONTROLLER_NOT_LEADER,
@@ -127,7 +131,7 @@ impl ControllerRequestError {
     }
 }
 
-/// What has come through a connection of the controller's port.
+/// What the controller remembers about a connection to its port.
 #[derive(Default)]
 pub(crate) struct ControllerConnectionState {
     has_received_heartbeats: bool,
@@ -153,9 +157,9 @@ impl RemotingService for ControllerRemotingService {
 
     fn closed(&self, connection: &Arc<Connection>, local: &mut ControllerConnectionState) {
         if local.has_received_heartbeats
-            && let Some(own) = &mut self.0.shared.state.lock().leadership
+            && let Some(leader) = &mut self.0.shared.state.lock().leadership
         {
-            own.master_elector.connection_closed(connection.id());
+            leader.master_elector.connection_closed(connection.id());
         }
         if let Some(peer) = local.raft_peer_id {
             let _ = self
@@ -171,13 +175,14 @@ pub(crate) struct ControllerRequestProcessor {
     pub(super) shared: Arc<SharedControllerLeadershipState>,
     pub(super) raft_thread_events: Sender<ControllerRaftThreadEvent>,
     tls: Arc<TlsContext>,
-    /// For forwarded requests. They keep the signature of their sender: a name server signs only
-    /// what it has written itself.
+    /// The client for forwarded requests. They keep their sender's signature, because a name server
+    /// signs only its own requests.
     pub(super) forwarding_client: RemotingClient,
-    /// The requests that are waiting.
+    /// Tracks the tasks of waiting requests, the listener and the Raft senders.
     pub(super) tasks: TaskTracker,
     shutdown: CancellationToken,
-    /// Separate limits, so that reads, which need no account, cannot keep the others out.
+    /// Reads have their own limit, so that they cannot crowd out other requests although they need
+    /// no account.
     pending_read_permits: Arc<Semaphore>,
     pending_raft_message_permits: Arc<Semaphore>,
     pending_change_permits: Arc<Semaphore>,
@@ -226,6 +231,9 @@ impl ControllerRequestProcessor {
             Ok(None) => return,
             Err(error) => {
                 let code = request.header.code;
+
+                // Throttle failed sign-ins. A deferred request is processed again after the delay,
+                // and is then rejected without another delay.
                 if error.code(code) == response::NO_PERMISSION && !connection.is_resumed() {
                     let delay = self.record_refusal(connection, request, &error);
                     if !delay.is_zero() {
@@ -238,7 +246,7 @@ impl ControllerRequestProcessor {
         reply.reply_to(request).encode(out);
     }
 
-    /// Counts and logs a request that its sender may not send. Returns how long the response waits.
+    /// Counts and logs an unauthorized request. Returns how long to delay the response.
     fn record_refusal(
         &self,
         connection: &Connection,
@@ -251,6 +259,7 @@ impl ControllerRequestProcessor {
         if self.refusal_log_throttle.lock().record_failure(now, what) {
             tracing::warn!(from = %connection.peer(), what, total, "audit: refused: {error}");
         }
+
         let names_user = request.header.ext_get(ACCESS_KEY).is_some();
         if names_user && matches!(error, ControllerRequestError::Unsigned) {
             self.sign_in_throttle.record_failure(now)
@@ -259,12 +268,13 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// The number of requests that were refused for their account or certificate.
+    /// The number of requests that were rejected because of their account or certificate.
     pub(super) fn refused_requests(&self) -> u64 {
         self.refused_requests.load(Ordering::Relaxed)
     }
 
-    /// Returns `None` when the response is sent later.
+    /// Authorizes a request and routes it to its handler. Returns `None` if the response is sent
+    /// later.
     fn dispatch(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -272,77 +282,117 @@ impl ControllerRequestProcessor {
         view: &RemotingRequestView<'_>,
     ) -> Result<Option<RemotingCommand>> {
         let code = view.header.code;
-        let this = Arc::clone(self);
         match (code, local) {
             (request::CONTROLLER_GET_METADATA_INFO, _) => {
-                return Ok(Some(success().with_header(&self.metadata())));
+                Ok(Some(success().with_header(&self.metadata())))
             }
             (request::CONTROLLER_RAFT_MESSAGE, Some(local)) => {
                 self.authorize(connection, view)?;
                 local.raft_peer_id = Some(self.receive_raft_message(view)?);
-                return Ok(Some(success()));
+                Ok(Some(success()))
             }
             (request::CONTROLLER_MEMBER_HEARTBEAT, Some(local)) => {
-                self.authorize(connection, view)?;
-                let permit = reserve(&self.pending_change_permits, view)?;
-                let command = view.to_command();
-                let addressee = command.ext(FORWARD_TO);
-                if addressee.is_some_and(|name| self.followed().is_some_and(|p| p.name == name)) {
-                    let work = async move { this.forward(command).await };
-                    self.respond_later(connection, view, permit, work);
-                    return Ok(None);
-                }
-                let report: ReplicaHeartbeat = command.json().map_err(invalid)?;
-                let group = report.broker_name.clone();
-                // The end of a follower's connection says nothing about the member.
-                local.has_received_heartbeats |= addressee.is_none();
-                // On the connection's task, so that it comes before `connection_closed`.
-                let (term, id) = self.record(connection.id(), report)?;
-                let work = async move { this.heartbeat(term, &group, id).await };
-                self.respond_later(connection, view, permit, work);
+                self.start_heartbeat(connection, local, view)?;
+                Ok(None)
             }
             (_, local) if is_admin_request(code) => {
-                let permit = if READS.contains(&code) {
-                    reserve(&self.pending_read_permits, view)?
-                } else {
-                    self.authorize(connection, view)?;
-                    reserve(&self.pending_change_permits, view)?
-                };
-                let command = view.to_command();
-                let may_forward = local.is_none();
-                let work = async move {
-                    match this.administer(&command).await {
-                        Err(NotLeader) if may_forward => this.forward(command).await,
-                        result => result,
-                    }
-                };
-                self.respond_later(connection, view, permit, work);
+                let is_main_port = local.is_none();
+                self.start_admin_request(connection, view, is_main_port)?;
+                Ok(None)
             }
-            _ => return Ok(Some(RemotingCommand::not_supported(code))),
+            _ => Ok(Some(RemotingCommand::not_supported(code))),
         }
-        Ok(None)
     }
 
+    /// Records a broker's heartbeat or forwards it to the leader, and responds from a task.
+    fn start_heartbeat(
+        self: &Arc<Self>,
+        connection: &Arc<Connection>,
+        local: &mut ControllerConnectionState,
+        view: &RemotingRequestView<'_>,
+    ) -> Result<()> {
+        self.authorize(connection, view)?;
+        let permit = reserve(&self.pending_change_permits, view)?;
+        let command = view.to_command();
+        let this = Arc::clone(self);
+
+        // A broker can ask a follower to pass its heartbeat on to the leader.
+        let addressee = command.ext(FORWARD_TO);
+        let is_for_followed_leader =
+            addressee.is_some_and(|name| self.followed().is_some_and(|leader| leader.name == name));
+        if is_for_followed_leader {
+            let work = async move { this.forward(command).await };
+            self.respond_later(connection, view, permit, work);
+            return Ok(());
+        }
+
+        let report: ReplicaHeartbeat = command.json().map_err(invalid)?;
+        let group = report.broker_name.clone();
+
+        // A forwarded heartbeat arrives on a follower's connection. If that connection closes, it
+        // says nothing about the broker.
+        local.has_received_heartbeats |= addressee.is_none();
+
+        // Record the heartbeat on the connection's task, so that it precedes `connection_closed`.
+        let (term, id) = self.record(connection.id(), report)?;
+        let work = async move { this.heartbeat(term, &group, id).await };
+        self.respond_later(connection, view, permit, work);
+        Ok(())
+    }
+
+    /// Serves an administrator's request in a task. If `may_forward` is set and this name server does
+    /// not lead, the request is forwarded to the leader.
+    fn start_admin_request(
+        self: &Arc<Self>,
+        connection: &Arc<Connection>,
+        view: &RemotingRequestView<'_>,
+        may_forward: bool,
+    ) -> Result<()> {
+        let permit = if READS.contains(&view.header.code) {
+            reserve(&self.pending_read_permits, view)?
+        } else {
+            self.authorize(connection, view)?;
+            reserve(&self.pending_change_permits, view)?
+        };
+
+        let command = view.to_command();
+        let this = Arc::clone(self);
+        let work = async move {
+            match this.administer(&command).await {
+                Err(NotLeader) if may_forward => this.forward(command).await,
+                result => result,
+            }
+        };
+        self.respond_later(connection, view, permit, work);
+        Ok(())
+    }
+
+    /// Checks the sender's certificate and signature, as far as the configuration requires them.
     fn authorize(&self, connection: &Connection, view: &RemotingRequestView<'_>) -> Result<()> {
         if self.tls.checks_peers() && !connection.is_certified() {
             return Err(ControllerRequestError::Uncertified);
         }
+
         let accounts = &self.settings.authorized_accounts;
         if accounts.is_empty() {
             return Ok(());
         }
-        let mut signed = RequestSignatureFields::read(&view.header, view.body);
-        let user = signed.access_key();
-        let mut named = accounts
+
+        let mut signature = RequestSignatureFields::read(&view.header, view.body);
+        let user = signature.access_key();
+        let is_authorized = accounts
             .iter()
-            .filter(|a| user.as_deref() == Some(a.access_key.as_str()));
-        if !named.any(|account| signed.is_signed_by(&SigningKey::new(&account.secret_key))) {
+            .filter(|account| user.as_deref() == Some(account.access_key.as_str()))
+            .any(|account| signature.is_signed_by(&SigningKey::new(&account.secret_key)));
+        if !is_authorized {
             return Err(ControllerRequestError::Unsigned);
         }
+
         connection.set_identified();
         Ok(())
     }
 
+    /// Runs `work` in a task that holds `permit`, and sends its result as the response.
     fn respond_later(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -363,6 +413,7 @@ impl ControllerRequestProcessor {
         });
     }
 
+    /// The response for an error. A follower's response names the leader.
     fn refusal(&self, request_code: i32, error: &ControllerRequestError) -> RemotingCommand {
         let code = error.code(request_code);
         match error {
@@ -376,6 +427,7 @@ impl ControllerRequestProcessor {
         }
     }
 
+    /// The leader that this name server follows.
     fn followed(&self) -> Option<&ControllerPeer> {
         self.settings
             .peers
@@ -385,11 +437,17 @@ impl ControllerRequestProcessor {
     fn metadata(&self) -> GetMetaDataResponseHeader {
         let settings = &self.settings;
         let is_leader = self.term().is_ok();
-        let own = settings.peers.get(&settings.raft_id).filter(|_| is_leader);
-        let leader = own.or_else(|| self.followed());
-        let peers = settings.peers.values();
-        let peers: Vec<_> = peers
-            .map(|p| format!("{}:{};", p.name, p.address))
+        let this_peer = if is_leader {
+            settings.peers.get(&settings.raft_id)
+        } else {
+            None
+        };
+        let leader = this_peer.or_else(|| self.followed());
+
+        let peers: Vec<_> = settings
+            .peers
+            .values()
+            .map(|peer| format!("{}:{};", peer.name, peer.address))
             .collect();
         GetMetaDataResponseHeader {
             group: settings.dledger_group.clone(),
@@ -400,24 +458,26 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Returns the Raft id of the sender.
+    /// Validates a Raft message and passes it to the Raft thread. Returns the sender's Raft id.
     fn receive_raft_message(&self, view: &RemotingRequestView<'_>) -> Result<u64> {
         let command = view.to_command();
-        let own = self.settings.identity();
-        if command.ext(IDENTITY_FIELD) != Some(own.as_str()) {
+        let identity = self.settings.identity();
+        if command.ext(IDENTITY_FIELD) != Some(identity.as_str()) {
             return Err(invalid(format!(
-                "this name server belongs to the controller {own}: controllerDLegerGroup and the ids in controllerDLegerPeers must be the same on all"
+                "this name server belongs to the controller {identity}: controllerDLegerGroup and the ids in controllerDLegerPeers must be the same on all"
             )));
         }
+
         let (message, frames) =
             transport::decode(&command.body).ok_or_else(|| invalid("malformed Raft message"))?;
         let from = message.from;
-        let id = self.settings.raft_id;
-        if message.to != id || from == id || !self.settings.peers.contains_key(&from) {
+        let own_id = self.settings.raft_id;
+        if message.to != own_id || from == own_id || !self.settings.peers.contains_key(&from) {
             return Err(invalid(
                 "this name server has another controllerDLegerSelfId than the sender expects",
             ));
         }
+
         let permit = reserve(&self.pending_raft_message_permits, view)?;
         let event = ControllerRaftThreadEvent::Message(Box::new(message), frames, permit);
         self.raft_thread_events.send(event).map_err(|_| NoLeader)?;
@@ -427,14 +487,16 @@ impl ControllerRequestProcessor {
     /// The term in which this name server leads.
     fn term(&self) -> Result<u64> {
         let state = self.shared.state.lock();
-        let own = state.leadership.as_ref().ok_or(NotLeader)?;
-        (!own.is_cut_off(self.shared.now()))
-            .then_some(own.term)
-            .ok_or(NotLeader)
+        match &state.leadership {
+            Some(leader) if !leader.is_cut_off(self.shared.now()) => Ok(leader.term),
+            _ => Err(NotLeader),
+        }
     }
 
-    /// Calls `step` until it has a result, but only while this name server has the lease of `term`
-    /// and no change of `group` is in flight. `None` after `limit` or the end of the term.
+    /// Calls `step` after each round of the Raft thread until it returns a result.
+    ///
+    /// `step` is called only while this name server holds the lease of `term` and no change of
+    /// `group` is in flight. Returns `None` if `limit` passes or the term ends first.
     async fn when_settled<T>(
         &self,
         (term, group): (u64, Option<&str>),
@@ -443,87 +505,94 @@ impl ControllerRequestProcessor {
     ) -> Option<T> {
         let deadline = tokio::time::Instant::now() + limit;
         loop {
+            // Register before checking, so that no notification is missed.
             let round_ended = pin!(self.shared.raft_loop_iteration_ended.notified());
+
             {
                 let mut state = self.shared.state.lock();
-                let own = state.leadership.as_mut().filter(|own| own.term == term)?;
+                let leader = state
+                    .leadership
+                    .as_mut()
+                    .filter(|leader| leader.term == term)?;
                 let now = self.shared.now();
-                if own.has_lease(now)
+                let is_settled = leader.has_lease(now)
                     && group.is_none_or(|group| {
-                        own.has_lease_for(group, now) && !own.is_changing(group)
-                    })
-                    && let Some(result) = step(own, now)
-                {
+                        leader.has_lease_for(group, now) && !leader.is_changing(group)
+                    });
+                if is_settled && let Some(result) = step(leader, now) {
                     return Some(result);
                 }
             }
+
             tokio::time::timeout_at(deadline, round_ended).await.ok()?;
         }
     }
 
-    /// Calls `step` once, as [`Self::when_settled`]. It waits for an election timeout at most.
+    /// Calls `step` once, under the conditions of [`Self::when_settled`]. Waits at most one
+    /// election timeout for them.
     async fn once_settled<T>(
         &self,
         scope: (u64, Option<&str>),
         mut step: impl FnMut(&mut ControllerLeaderState, Duration) -> Result<T>,
     ) -> Result<T> {
-        let once = |own: &mut ControllerLeaderState, now| Some(step(own, now));
+        let step_once = |leader: &mut ControllerLeaderState, now| Some(step(leader, now));
         let limit = self.settings.election_timeout.duration();
-        let result = self.when_settled(scope, limit, once).await;
+        let result = self.when_settled(scope, limit, step_once).await;
         result.ok_or(NotLeader)?
     }
 
+    /// Stages a change, and wakes the Raft thread to propose it.
     fn stage(
         &self,
-        own: &mut ControllerLeaderState,
+        leader: &mut ControllerLeaderState,
         change: BrokerGroupStateCompareAndSet,
     ) -> Result<()> {
-        own.stage(change)?;
+        leader.stage(change)?;
         let _ = self
             .raft_thread_events
             .send(ControllerRaftThreadEvent::Wake);
         Ok(())
     }
 
-    /// Returns the term and the member's id.
+    /// Passes a heartbeat to the elector. Returns the current term and the broker's replica id.
     fn record(&self, connection: u64, report: ReplicaHeartbeat) -> Result<(u64, ReplicaId)> {
         let mut state = self.shared.state.lock();
-        let own = state.leadership.as_mut().ok_or(NotLeader)?;
+        let leader = state.leadership.as_mut().ok_or(NotLeader)?;
         let now = self.shared.now();
-        let id = own
+        let id = leader
             .master_elector
-            .record(&own.committed_table, connection, report, now)?;
-        if own.is_cut_off(now) {
+            .record(&leader.committed_table, connection, report, now)?;
+        if leader.is_cut_off(now) {
             return Err(NotLeader);
         }
-        Ok((own.term, id))
+        Ok((leader.term, id))
     }
 
+    /// Lets the elector decide on `group`, and responds to a heartbeat once any change is committed.
     async fn heartbeat(&self, term: u64, group: &str, id: ReplicaId) -> Result<RemotingCommand> {
         let scope = (term, Some(group));
-        let decide = |own: &mut ControllerLeaderState, now| {
-            let change = own.master_elector.decide(
-                &own.committed_table,
+        let decide = |leader: &mut ControllerLeaderState, now| {
+            let change = leader.master_elector.decide(
+                &leader.committed_table,
                 group,
                 now,
                 runtime::time::unix_ms(),
             );
-            change.map_or(Ok(()), |change| self.stage(own, change))
+            change.map_or(Ok(()), |change| self.stage(leader, change))
         };
         self.once_settled(scope, decide).await?;
-        let respond = |own: &mut ControllerLeaderState, now| {
-            Ok(own
+
+        let respond = |leader: &mut ControllerLeaderState, now| {
+            Ok(leader
                 .master_elector
-                .response(&own.committed_table, group, id, now))
+                .response(&leader.committed_table, group, id, now))
         };
         Ok(success().json_body(&self.once_settled(scope, respond).await?))
     }
 
+    /// Serves an administrator's request on the leader.
     async fn administer(&self, command: &RemotingCommand) -> Result<RemotingCommand> {
         let term = self.term()?;
-        let status = |own: &mut ControllerLeaderState, now| {
-            Ok(own.master_elector.status(&own.committed_table, now))
-        };
         match command.code {
             request::CONTROLLER_ELECT_MASTER => {
                 let fields = command.header().map_err(invalid)?;
@@ -533,33 +602,63 @@ impl ControllerRequestProcessor {
                 let fields = command.header().map_err(invalid)?;
                 self.clean_broker_data(term, &fields).await
             }
-            request::CONTROLLER_GET_REPLICA_INFO => {
-                let group = command.ext("brokerName").unwrap_or_default();
-                let row = |own: &mut ControllerLeaderState, _| Ok(row_of(own, "", group)?.cloned());
-                let row = self.once_settled((term, None), row).await?;
-                let row =
-                    row.ok_or_else(|| ControllerAdminError::UnknownGroup(group.to_owned()))?;
-                let header = master_header(&row);
-                Ok(success().with_header(&header).json_body(&SyncStateSet {
-                    sync_state_set: row.in_sync,
-                    sync_state_set_epoch: header.sync_state_set_epoch,
-                }))
-            }
+            request::CONTROLLER_GET_REPLICA_INFO => self.get_replica_info(term, command).await,
             request::CONTROLLER_GET_SYNC_STATE_DATA => {
-                let names: BTreeSet<String> = command.json().map_err(invalid)?;
-                let groups = self.once_settled((term, None), status).await?;
-                let named = groups
-                    .iter()
-                    .filter(|group| names.contains(&group.broker_name));
-                let rows = named.filter_map(|g| Some((g.broker_name.clone(), replicas_info(g)?)));
-                Ok(success().json_body(&BrokerReplicasInfo {
-                    replicas_info_table: rows.collect(),
-                }))
+                self.get_sync_state_data(term, command).await
             }
-            _ => Ok(success().json_body(&self.once_settled((term, None), status).await?)),
+            _ => Ok(success().json_body(&self.group_statuses(term).await?)),
         }
     }
 
+    /// Responds with the master and the in-sync replicas of one group.
+    async fn get_replica_info(
+        &self,
+        term: u64,
+        command: &RemotingCommand,
+    ) -> Result<RemotingCommand> {
+        let group = command.ext("brokerName").unwrap_or_default();
+        let read_row =
+            |leader: &mut ControllerLeaderState, _| Ok(row_of(leader, "", group)?.cloned());
+        let row = self
+            .once_settled((term, None), read_row)
+            .await?
+            .ok_or_else(|| ControllerAdminError::UnknownGroup(group.to_owned()))?;
+
+        let header = master_header(&row);
+        Ok(success().with_header(&header).json_body(&SyncStateSet {
+            sync_state_set: row.in_sync,
+            sync_state_set_epoch: header.sync_state_set_epoch,
+        }))
+    }
+
+    /// Responds with the replicas of the groups that the request's body names.
+    async fn get_sync_state_data(
+        &self,
+        term: u64,
+        command: &RemotingCommand,
+    ) -> Result<RemotingCommand> {
+        let names: BTreeSet<String> = command.json().map_err(invalid)?;
+        let groups = self.group_statuses(term).await?;
+
+        let replicas_info_table = groups
+            .iter()
+            .filter(|group| names.contains(&group.broker_name))
+            .filter_map(|group| Some((group.broker_name.clone(), replicas_info(group)?)))
+            .collect();
+        Ok(success().json_body(&BrokerReplicasInfo {
+            replicas_info_table,
+        }))
+    }
+
+    /// The status of every group, read while this name server holds the lease of `term`.
+    async fn group_statuses(&self, term: u64) -> Result<Vec<BrokerGroupFailoverStatus>> {
+        let read_statuses = |leader: &mut ControllerLeaderState, now| {
+            Ok(leader.master_elector.status(&leader.committed_table, now))
+        };
+        self.once_settled((term, None), read_statuses).await
+    }
+
+    /// Promotes a member to master, and responds once it has taken over.
     async fn elect_master(
         &self,
         term: u64,
@@ -571,58 +670,47 @@ impl ControllerRequestProcessor {
             .broker_id
             .filter(|id| *id >= 0)
             .map(i64::unsigned_abs);
-        let request = |own: &mut ControllerLeaderState, now| {
-            let epoch = row_of(own, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
-            let table = &own.committed_table;
+
+        // Ask for the promotion. A switchover is carried out later, through heartbeats; a forced
+        // election is staged immediately.
+        let promote = |leader: &mut ControllerLeaderState, now| {
+            let epoch = row_of(leader, &fields.cluster_name, group)?.map_or(0, |row| row.epoch);
+            let table = &leader.committed_table;
             let times = (now, runtime::time::unix_ms());
-            match own
+            match leader
                 .master_elector
                 .promote(table, group, target, fields.accept_loss, times)?
             {
                 MasterPromotionOutcome::Awaited(id) => Ok((id, epoch, None)),
                 MasterPromotionOutcome::Forced(change, loss) => {
                     let id = change.state.as_ref().map_or(0, |row| row.master);
-                    self.stage(own, *change)?;
+                    self.stage(leader, *change)?;
                     Ok((id, epoch, Some(loss.to_string())))
                 }
             }
         };
-        let (id, old_epoch, estimated_loss) = self.once_settled(scope, request).await?;
-        let outcome = |own: &mut ControllerLeaderState, now| {
-            let row = own.committed_table.get(group)?;
+        let (id, old_epoch, estimated_loss) = self.once_settled(scope, promote).await?;
+
+        // Wait until the member has taken over, or another member has been elected instead.
+        let check_outcome = |leader: &mut ControllerLeaderState, now| {
+            let row = leader.committed_table.get(group)?;
             if row.master != id {
-                let other = ControllerRequestError::OtherElected(row.master);
-                return (row.epoch > old_epoch).then_some(Err(other));
+                let error = ControllerRequestError::OtherElected(row.master);
+                return (row.epoch > old_epoch).then_some(Err(error));
             }
-            let groups = own.master_elector.status(&own.committed_table, now);
-            let status = groups.iter().find(|status| status.broker_name == group)?;
-            let report = &status.members.get(&id)?.report;
-            let leads = report.activity == ReplicaActivityInEpoch::Leading
-                && (report.seen_epoch, report.session) == (row.epoch, row.master_session);
-            leads.then(|| Ok(row.clone()))
+            has_taken_over(leader, row, now).then(|| Ok(row.clone()))
         };
-        let row = self.when_settled(scope, PROMOTE_TIMEOUT, outcome).await;
-        let row = row.ok_or(OutcomeUnknown(
+        let outcome = self
+            .when_settled(scope, PROMOTE_TIMEOUT, check_outcome)
+            .await;
+        let row = outcome.ok_or(OutcomeUnknown(
             "the member has not taken over in time, or the controller's leader has changed",
         ))??;
-        let header = ElectMasterResponseHeader {
-            estimated_loss,
-            ..master_header(&row)
-        };
-        let members = row.members.into_iter();
-        let body = ElectMasterResponseBody {
-            broker_member_group: BrokerMemberGroup {
-                broker_addrs: members
-                    .map(|(id, at)| (id.cast_signed(), at.for_clients))
-                    .collect(),
-                broker_name: row.broker_name,
-                cluster: row.cluster,
-            },
-            sync_state_set: row.in_sync,
-        };
-        Ok(success().with_header(&header).json_body(&body))
+
+        Ok(elect_master_response(row, estimated_loss))
     }
 
+    /// Removes members or a whole group from the table, and responds once that is committed.
     async fn clean_broker_data(
         &self,
         term: u64,
@@ -630,20 +718,25 @@ impl ControllerRequestProcessor {
     ) -> Result<RemotingCommand> {
         let group = fields.broker_name.as_str();
         let scope = (term, Some(group));
-        let ids = fields.broker_controller_ids_to_clean.split(';');
-        let ids = ids.map(str::trim).filter(|id| !id.is_empty());
-        let ids: Vec<ReplicaId> = ids
+        let ids: Vec<ReplicaId> = fields
+            .broker_controller_ids_to_clean
+            .split(';')
+            .map(str::trim)
+            .filter(|id| !id.is_empty())
             .map(|id| id.parse().ok())
             .collect::<Option<_>>()
             .ok_or_else(|| invalid("brokerControllerIdsToClean: expected ids such as `1;2`"))?;
-        let forget = |own: &mut ControllerLeaderState, now| {
-            row_of(own, &fields.cluster_name, group)?;
-            let change = own
+
+        let forget = |leader: &mut ControllerLeaderState, now| {
+            row_of(leader, &fields.cluster_name, group)?;
+            let change = leader
                 .master_elector
-                .forget(&own.committed_table, group, &ids, now)?;
-            self.stage(own, change)
+                .forget(&leader.committed_table, group, &ids, now)?;
+            self.stage(leader, change)
         };
         self.once_settled(scope, forget).await?;
+
+        // The group settles again when the change is committed.
         let committed = self.once_settled(scope, |_, _| Ok(success())).await;
         committed.map_err(|_| OutcomeUnknown("the controller has lost its majority"))
     }
@@ -652,15 +745,17 @@ impl ControllerRequestProcessor {
     async fn forward(&self, command: RemotingCommand) -> Result<RemotingCommand> {
         let leader = &self.followed().ok_or(NoLeader)?.address;
         let is_change = CHANGES.contains(&command.code);
-        let limit = if is_change {
+        let timeout = if is_change {
             FORWARDED_CHANGE_TIMEOUT
         } else {
             FORWARDING_TIMEOUT
         };
+
         let mut request = RemotingCommand::request(command.code).with_body(command.body);
         request.ext_fields = command.ext_fields;
+
         let client = &self.forwarding_client;
-        match client.invoke_or_disconnect(leader, request, limit).await {
+        match client.invoke_or_disconnect(leader, request, timeout).await {
             Ok(reply) if reply.code == response::CONTROLLER_NOT_LEADER => Err(NoLeader),
             Ok(reply) => Ok(reply),
             Err(InvokeError::Connect(..)) => Err(NoLeader),
@@ -676,6 +771,7 @@ fn success() -> RemotingCommand {
     RemotingCommand::response(response::SUCCESS)
 }
 
+/// Reserves the request's size from `limit`, or fails if too many requests are waiting.
 fn reserve(limit: &Arc<Semaphore>, view: &RemotingRequestView<'_>) -> Result<OwnedSemaphorePermit> {
     let weight = u32::try_from(view.frame_len.max(MIN_REQUEST_WEIGHT)).unwrap_or(u32::MAX);
     let permit = Arc::clone(limit).try_acquire_many_owned(weight);
@@ -684,11 +780,11 @@ fn reserve(limit: &Arc<Semaphore>, view: &RemotingRequestView<'_>) -> Result<Own
 
 /// The row of a group, which must belong to `cluster` unless that is empty.
 fn row_of<'a>(
-    own: &'a ControllerLeaderState,
+    leader: &'a ControllerLeaderState,
     cluster: &str,
     group: &str,
 ) -> Result<Option<&'a ControllerBrokerGroupState>> {
-    match own.committed_table.get(group) {
+    match leader.committed_table.get(group) {
         Some(row) if !cluster.is_empty() && row.cluster != cluster => Err(invalid(format!(
             "{group} belongs to the cluster {}",
             row.cluster
@@ -697,11 +793,59 @@ fn row_of<'a>(
     }
 }
 
+/// Whether the master in `row` has reported that it leads in the row's epoch and session.
+fn has_taken_over(
+    leader: &ControllerLeaderState,
+    row: &ControllerBrokerGroupState,
+    now: Duration,
+) -> bool {
+    let groups = leader.master_elector.status(&leader.committed_table, now);
+    let master = groups
+        .iter()
+        .find(|status| status.broker_name == row.broker_name)
+        .and_then(|status| status.members.get(&row.master));
+
+    master.is_some_and(|master| {
+        let report = &master.report;
+        report.activity == ReplicaActivityInEpoch::Leading
+            && report.seen_epoch == row.epoch
+            && report.session == row.master_session
+    })
+}
+
+/// The response to a successful election, with the group's new state.
+fn elect_master_response(
+    row: ControllerBrokerGroupState,
+    estimated_loss: Option<String>,
+) -> RemotingCommand {
+    let header = ElectMasterResponseHeader {
+        estimated_loss,
+        ..master_header(&row)
+    };
+
+    let broker_addrs = row
+        .members
+        .into_iter()
+        .map(|(id, addresses)| (id.cast_signed(), addresses.for_clients))
+        .collect();
+    let body = ElectMasterResponseBody {
+        broker_member_group: BrokerMemberGroup {
+            broker_addrs,
+            broker_name: row.broker_name,
+            cluster: row.cluster,
+        },
+        sync_state_set: row.in_sync,
+    };
+    success().with_header(&header).json_body(&body)
+}
+
 fn master_header(row: &ControllerBrokerGroupState) -> ElectMasterResponseHeader {
     let master = row.members.get(&row.master);
     ElectMasterResponseHeader {
         master_broker_id: row.master,
-        master_address: master.map(|at| at.for_clients.clone()).unwrap_or_default(),
+        master_address: master
+            .map(|addresses| addresses.for_clients.clone())
+            .unwrap_or_default(),
         master_epoch: row.epoch,
         sync_state_set_epoch: i32::try_from(row.version).unwrap_or(i32::MAX),
         estimated_loss: None,
@@ -718,6 +862,7 @@ fn replicas_info(status: &BrokerGroupFailoverStatus) -> Option<ReplicasInfo> {
     });
     let (in_sync_replicas, not_in_sync_replicas) =
         replicas.partition(|replica| row.in_sync.contains(&replica.broker_id));
+
     let master = master_header(row);
     let has_master = status.problem.is_none();
     Some(ReplicasInfo {

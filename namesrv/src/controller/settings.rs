@@ -1,4 +1,4 @@
-//! The controller's keys, checked.
+//! The controller's validated configuration.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use config::namesrv::NamesrvConfig;
 use protocol::controller::ElectionTimeout;
 use remoting::Credentials;
 
-/// A key of the controller that cannot be used.
+/// A configuration key of the controller has an invalid value.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {reason}")]
 pub struct InvalidControllerConfigKey {
@@ -35,61 +35,47 @@ impl std::fmt::Display for ControllerPeer {
 pub(crate) struct ControllerSettings {
     /// `controllerDLegerGroup`.
     pub(super) dledger_group: String,
-    /// By Raft id. The ids count from 1 in the order of the names.
+    /// The controller's name servers by Raft id. Ids are assigned from 1 in the order of the names.
     pub(super) peers: BTreeMap<u64, ControllerPeer>,
     /// The Raft id of this name server.
     pub(super) raft_id: u64,
     pub(crate) port: u16,
     pub(super) election_timeout: ElectionTimeout,
-    /// Each id has its own, because Apache's examples run three name servers with one path.
+    /// The directory for the Raft files. Each id has its own, because Apache's examples run three
+    /// name servers with the same path.
     pub(super) directory: PathBuf,
-    /// Who may send heartbeats and changes; empty: everybody. The first one signs Raft messages.
+    /// The accounts that may send heartbeats and changes; if empty, anyone may. The first account
+    /// signs this name server's Raft messages.
     pub(super) authorized_accounts: Vec<Credentials>,
 }
 
 impl ControllerSettings {
-    /// `None` without `enableControllerInNamesrv`.
+    /// Validates the controller's keys. Returns `None` if `enableControllerInNamesrv` is off.
     pub(crate) fn read(config: &NamesrvConfig) -> Result<Option<Self>, InvalidControllerConfigKey> {
         if !config.enable_controller_in_namesrv {
             return Ok(None);
         }
-        let by_name = parse_peers(&config.controller_d_leger_peers)?;
-        let own = &config.controller_d_leger_self_id;
-        let found = (1..).zip(&by_name).find(|(_, (name, _))| *name == own);
-        let Some((raft_id, (_, &(_, port)))) = found else {
+
+        let peers_by_name = parse_peers(&config.controller_d_leger_peers)?;
+        let self_id = &config.controller_d_leger_self_id;
+        let self_entry = (1..)
+            .zip(&peers_by_name)
+            .find(|(_, (name, _))| *name == self_id);
+        let Some((raft_id, (_, &(_, port)))) = self_entry else {
             return Err(InvalidControllerConfigKey {
                 key: "controllerDLegerSelfId",
-                reason: format!("expected an id of controllerDLegerPeers, found `{own}`"),
+                reason: format!("expected an id of controllerDLegerPeers, found `{self_id}`"),
             });
         };
-        let range = MIN_ELECTION_TIMEOUT_MS..=MAX_ELECTION_TIMEOUT_MS;
-        let election_timeout = u32::try_from(config.election_timeout_ms).ok();
-        let Some(election_timeout) = election_timeout.filter(|ms| range.contains(&i64::from(*ms)))
-        else {
-            return Err(InvalidControllerConfigKey {
-                key: "electionTimeoutMs",
-                reason: format!("expected {} to {}", range.start(), range.end()),
-            });
-        };
+
+        let election_timeout = read_election_timeout(config)?;
+        let authorized_accounts = read_accounts(config)?;
         let store = match config.controller_store_path.as_str() {
             "" => config.kv_config_path.with_file_name("controller"),
             path => PathBuf::from(path),
         };
-        let first = parse_account(
-            "innerClientAuthenticationCredentials",
-            &config.inner_client_authentication_credentials,
-        )?;
-        let other = parse_account(
-            "otherInnerClientAuthenticationCredentials",
-            &config.other_inner_client_authentication_credentials,
-        )?;
-        let other = other.filter(|_| first.is_some());
-        // Apache's tools sign with the account as it was given.
-        let accounts = first
-            .into_iter()
-            .chain(other)
-            .flat_map(|given| [given.for_controller(), given]);
-        let peers = by_name
+
+        let peers = peers_by_name
             .into_iter()
             .map(|(name, (address, _))| ControllerPeer { name, address });
         Ok(Some(Self {
@@ -97,59 +83,102 @@ impl ControllerSettings {
             peers: (1..).zip(peers).collect(),
             raft_id,
             port,
-            election_timeout: ElectionTimeout::from_millis(election_timeout),
-            directory: store.join(own),
-            authorized_accounts: accounts.collect(),
+            election_timeout,
+            directory: store.join(self_id),
+            authorized_accounts,
         }))
     }
 
-    /// Notes the port that was bound, which the system has chosen if the configured one is 0.
+    /// Records the port that was bound, which the system has chosen if the configured port is 0.
     pub(crate) fn set_port(&mut self, port: u16) {
         self.port = port;
-        if let Some(own) = self.peers.get_mut(&self.raft_id)
-            && let Some(host) = own.address.strip_suffix(":0")
+        if let Some(this_peer) = self.peers.get_mut(&self.raft_id)
+            && let Some(host) = this_peer.address.strip_suffix(":0")
         {
-            own.address = format!("{host}:{port}");
+            this_peer.address = format!("{host}:{port}");
         }
     }
 
-    /// What all name servers of the controller, and their volumes, must agree on. With different
-    /// lists of ids, two majorities could exist.
+    /// The group's name and its list of ids, on which all of the controller's name servers and
+    /// their volumes must agree. With different lists of ids, two majorities could exist.
     pub(super) fn identity(&self) -> String {
         let names: Vec<_> = self.peers.values().map(|peer| peer.name.as_str()).collect();
         format!("{}({})", self.dledger_group, names.join(","))
     }
 }
 
-/// Address and port by name.
+/// Reads `electionTimeoutMs` and checks its range.
+fn read_election_timeout(
+    config: &NamesrvConfig,
+) -> Result<ElectionTimeout, InvalidControllerConfigKey> {
+    let range = MIN_ELECTION_TIMEOUT_MS..=MAX_ELECTION_TIMEOUT_MS;
+    match u32::try_from(config.election_timeout_ms) {
+        Ok(millis) if range.contains(&i64::from(millis)) => {
+            Ok(ElectionTimeout::from_millis(millis))
+        }
+        _ => Err(InvalidControllerConfigKey {
+            key: "electionTimeoutMs",
+            reason: format!("expected {} to {}", range.start(), range.end()),
+        }),
+    }
+}
+
+/// Reads the authorized accounts. The second account takes effect only if the first is set.
+fn read_accounts(config: &NamesrvConfig) -> Result<Vec<Credentials>, InvalidControllerConfigKey> {
+    let first = parse_account(
+        "innerClientAuthenticationCredentials",
+        &config.inner_client_authentication_credentials,
+    )?;
+    let second = parse_account(
+        "otherInnerClientAuthenticationCredentials",
+        &config.other_inner_client_authentication_credentials,
+    )?;
+    if first.is_none() {
+        return Ok(Vec::new());
+    }
+
+    // Accept both forms: we sign with the derived account, Apache's tools with the configured one.
+    let accounts = first
+        .into_iter()
+        .chain(second)
+        .flat_map(|account| [account.for_controller(), account]);
+    Ok(accounts.collect())
+}
+
+/// Parses `controllerDLegerPeers` into the address and port of each peer, by name.
 fn parse_peers(list: &str) -> Result<BTreeMap<String, (String, u16)>, InvalidControllerConfigKey> {
     let invalid = |reason| InvalidControllerConfigKey {
         key: "controllerDLegerPeers",
         reason,
     };
+
     let mut peers = BTreeMap::new();
     for entry in list.split(';').map(str::trim).filter(|e| !e.is_empty()) {
-        let parsed = entry.split_once('-').and_then(|(name, address)| {
-            let (host, port) = address.rsplit_once(':')?;
-            let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric());
-            let is_address = !host.is_empty() && address.len() <= MAX_ADDRESS;
-            (is_name && is_address).then_some((name, address, port.parse().ok()?))
-        });
         let (name, address, port) =
-            parsed.ok_or_else(|| invalid(format!("`{entry}` is not nK-host:port")))?;
-        if peers
-            .insert(name.to_owned(), (address.to_owned(), port))
-            .is_some()
-        {
+            parse_peer(entry).ok_or_else(|| invalid(format!("`{entry}` is not nK-host:port")))?;
+        let duplicate = peers.insert(name.to_owned(), (address.to_owned(), port));
+        if duplicate.is_some() {
             return Err(invalid(format!("the id {name} occurs twice")));
         }
     }
+
     if !(1..=MAX_MEMBERS).contains(&peers.len()) {
         return Err(invalid(format!(
             "expected 1 to {MAX_MEMBERS} name servers, as in `n0-host:port;n1-host:port;n2-host:port`"
         )));
     }
     Ok(peers)
+}
+
+/// Splits `n0-host:port` into the name, the address (`host:port`) and the port.
+fn parse_peer(entry: &str) -> Option<(&str, &str, u16)> {
+    let (name, address) = entry.split_once('-')?;
+    let (host, port_text) = address.rsplit_once(':')?;
+    let port = port_text.parse().ok()?;
+
+    let is_valid_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric());
+    let is_valid_address = !host.is_empty() && address.len() <= MAX_ADDRESS;
+    (is_valid_name && is_valid_address).then_some((name, address, port))
 }
 
 fn parse_account(
@@ -161,7 +190,7 @@ fn parse_account(
     }
     match serde_json::from_str::<Credentials>(&text.0) {
         Ok(user) if !user.access_key.is_empty() && !user.secret_key.is_empty() => Ok(Some(user)),
-        // The parser's error would quote the text.
+        // Drop the parser's error, because it would quote the secret.
         _ => Err(InvalidControllerConfigKey {
             key,
             reason: r#"expected {"accessKey":"…","secretKey":"…"}"#.to_owned(),

@@ -1,4 +1,4 @@
-//! What the Raft thread and the tasks of requests share.
+//! The state that the Raft thread shares with the tasks that serve requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use super::leadership::ControllerLeaderState;
 
-/// Each has a series from the start, so that its first election is an increase.
+/// The reasons for an election. Each has a metric series from the start, so that its first election
+/// shows as an increase.
 const ELECTION_REASONS: [ElectionReason; 7] = [
     ElectionReason::Created,
     ElectionReason::MasterLost,
@@ -34,16 +35,18 @@ pub(super) struct ControllerLeadershipState {
 }
 
 impl ControllerLeadershipState {
-    /// The leadership, while a majority confirms it.
+    /// The leader's state, if this name server leads and holds the lease.
     pub(super) fn confirmed(&self, now: Duration) -> Option<&ControllerLeaderState> {
-        self.leadership.as_ref().filter(|own| own.has_lease(now))
+        self.leadership
+            .as_ref()
+            .filter(|leader| leader.has_lease(now))
     }
 }
 
 pub(super) struct SharedControllerLeadershipState {
-    /// Never held during I/O, so a slow disk delays only the groups that are changing.
+    /// This lock is never held during I/O, so a slow disk delays only the groups that are changing.
     pub(super) state: Mutex<ControllerLeadershipState>,
-    /// Notified after each round of the Raft thread, so at least once in a tick.
+    /// Notified after each round of the Raft thread, so at least once per tick.
     pub(super) raft_loop_iteration_ended: Notify,
     started: Instant,
 }
@@ -69,41 +72,44 @@ impl SharedControllerLeadershipState {
     pub(super) fn add_metrics(&self, page: &mut MetricsPage) {
         let state = self.state.lock();
         let now = self.now();
-        let own = state.confirmed(now);
+        let leader = state.confirmed(now);
+
         page.flag(
             "rocketmq_controller_is_leader",
             "1 on the name server that leads the controller",
-            own.is_some(),
+            leader.is_some(),
         );
         page.flag(
             "rocketmq_controller_has_leader",
             "1 if this name server leads the controller or follows its leader",
-            own.is_some() || state.followed_leader_id.is_some(),
+            leader.is_some() || state.followed_leader_id.is_some(),
         );
         page.gauge(
             "rocketmq_controller_term",
             "Raft term of the controller",
             state.term,
         );
-        let groups = own.map_or_else(Vec::new, |own| {
-            own.master_elector.status(&own.committed_table, now)
+
+        let groups = leader.map_or_else(Vec::new, |leader| {
+            leader.master_elector.status(&leader.committed_table, now)
         });
-        // A group of which nothing runs may have been removed on purpose.
-        let is_running =
+        // Skip groups without a running member: they may have been removed on purpose.
+        let has_running_member =
             |group: &&BrokerGroupFailoverStatus| group.members.values().any(|m| m.is_alive);
-        let row = |group: &BrokerGroupFailoverStatus| {
+        let to_series = |group: &BrokerGroupFailoverStatus| {
             let labels = vec![("broker_name", label(&group.broker_name))];
             (labels, i64::from(group.problem.is_some()))
         };
         page.gauges(
             "rocketmq_controller_group_without_master",
-            "on the leader, for each group with a running member: 1 if it has no master",
-            groups.iter().filter(is_running).map(row).collect(),
+            "1 if the broker group has no master; reported by the leader, for groups with a running member",
+            groups.iter().filter(has_running_member).map(to_series).collect(),
         );
+
         let elections = state.master_elections_by_reason.iter();
         page.counters(
             "rocketmq_controller_elections",
-            "masters that this name server has elected as leader, by reason",
+            "master elections that this name server committed while it led the controller, by reason",
             elections
                 .map(|(reason, count)| (vec![("reason", reason.clone())], *count))
                 .collect(),
@@ -111,7 +117,7 @@ impl SharedControllerLeadershipState {
     }
 }
 
-/// A name from the network as the value of a label, which the encoder does not escape.
+/// Sanitizes a name from the network for use as a label value, which the encoder does not escape.
 fn label(name: &str) -> String {
     name.replace(|c: char| c == '"' || c == '\\' || c.is_control(), "_")
 }

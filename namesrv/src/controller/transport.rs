@@ -1,6 +1,8 @@
-//! Raft messages as requests CONTROLLER_RAFT_MESSAGE. The body is the length of the encoded message
-//! (4 bytes, big-endian), the message, and the frames of its entries. The response only says that
-//! the message has arrived, which shows a dead connection or a wrong account.
+//! Sends Raft messages as `CONTROLLER_RAFT_MESSAGE` requests.
+//!
+//! The body consists of the length of the encoded message (4 bytes, big-endian), the message, and
+//! the frames of its entries. The response only acknowledges receipt, which lets the sender detect
+//! a dead connection or a wrong account.
 
 use std::io;
 use std::time::Duration;
@@ -18,9 +20,10 @@ use super::settings::ControllerPeer;
 
 /// The field with the sender's `ControllerSettings::identity`.
 pub(super) const IDENTITY_FIELD: &str = "controller";
-/// Limit of the messages that wait for one peer. Raft repeats what is dropped.
+/// The most messages that may wait for one peer. Further messages are dropped, and Raft retries
+/// them.
 pub(super) const MAX_QUEUED_MESSAGES: usize = 32;
-/// A connection is opened again if a message has not arrived within this time.
+/// The connection is reopened if a message is not acknowledged within this time.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failure, so that the name of an absent peer is not looked up all the time.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -41,6 +44,7 @@ pub(super) fn encode(message: &RaftPeerMessage, log: &impl RaftEntryLog) -> io::
     message.encode(&mut body);
     let length = u32::try_from(body.len() - 4).map_err(io::Error::other)?;
     body[..4].copy_from_slice(&length.to_be_bytes());
+
     for entry in &message.entries {
         log.read(entry, &mut body)?;
     }
@@ -48,8 +52,12 @@ pub(super) fn encode(message: &RaftPeerMessage, log: &impl RaftEntryLog) -> io::
 }
 
 pub(crate) fn decode(body: &Bytes) -> Option<(RaftPeerMessage, Bytes)> {
-    let (length, rest) = body.split_first_chunk()?;
-    let length = Some(u32::from_be_bytes(*length) as usize).filter(|n| *n <= MAX_ENCODED)?;
+    let (length_bytes, rest) = body.split_first_chunk()?;
+    let length = u32::from_be_bytes(*length_bytes) as usize;
+    if length > MAX_ENCODED {
+        return None;
+    }
+
     let message = RaftPeerMessage::decode(rest.get(..length)?)?;
     Some((message, body.slice(4 + length..)))
 }
@@ -68,6 +76,7 @@ impl RaftPeerSender {
         let peer = &self.peer;
         let address = &self.peer.address;
         let mut outage = LogThrottle::for_starting_peer(Instant::now());
+
         while let Some(body) = bodies.recv().await {
             let request = RemotingCommand::request(request_code::CONTROLLER_RAFT_MESSAGE)
                 .with_ext(IDENTITY_FIELD, &self.controller_identity)
@@ -75,6 +84,7 @@ impl RaftPeerSender {
             let call = self
                 .client
                 .invoke_or_disconnect(address, request, SEND_TIMEOUT);
+
             let reason = match call.await {
                 Ok(response) if response.is_success() => {
                     if outage.record_success(Instant::now()).is_some() {
@@ -85,13 +95,15 @@ impl RaftPeerSender {
                 Ok(response) => response.remark.unwrap_or_default(),
                 Err(error) => error.to_string(),
             };
+
             if outage.record_failure(Instant::now(), &reason) {
                 tracing::warn!("controller: cannot send to {peer}: {reason}");
             }
             let _ = self
                 .raft_thread_events
                 .send(ControllerRaftThreadEvent::PeerLost(self.peer_raft_id));
-            // What has waited during the failure is outdated.
+
+            // Discard the messages that were queued during the failure, because they are stale.
             while bodies.try_recv().is_ok() {}
             tokio::time::sleep(RETRY_PAUSE).await;
         }

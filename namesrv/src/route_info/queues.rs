@@ -28,7 +28,7 @@ impl From<&BrokerQueueData> for QueueData {
     }
 }
 
-/// Sorted by broker name, without duplicates.
+/// The queues of one topic on all brokers, sorted by broker name and without duplicates.
 #[derive(Debug, Default)]
 pub(super) struct TopicQueueDataByBroker(Vec<BrokerQueueData>);
 
@@ -43,22 +43,23 @@ impl TopicQueueDataByBroker {
     }
 
     pub(super) fn get_mut(&mut self, broker_name: &str) -> Option<&mut BrokerQueueData> {
-        let at = self.position(broker_name).ok()?;
-        self.0.get_mut(at)
+        let index = self.position(broker_name).ok()?;
+        self.0.get_mut(index)
     }
 
     pub(super) fn insert(&mut self, queue: BrokerQueueData) {
         match self.position(&queue.broker_name) {
-            Ok(at) => self.0[at] = queue,
-            Err(at) => {
+            Ok(index) => self.0[index] = queue,
+            Err(index) => {
                 // New brokers are rare, so no memory is reserved for more of them.
                 self.0.reserve_exact(1);
-                self.0.insert(at, queue);
+                self.0.insert(index, queue);
             }
         }
     }
 
-    /// Keeps only the queues of these brokers; returns false when none is left.
+    /// Keeps only the queues of the brokers for which `keep` is true. Returns whether any queue is
+    /// left.
     pub(super) fn retain(&mut self, keep: impl Fn(&str) -> bool) -> bool {
         self.0.retain(|queue| keep(&queue.broker_name));
         !self.0.is_empty()

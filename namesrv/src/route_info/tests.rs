@@ -342,7 +342,7 @@ fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
         .unwrap();
     assert_eq!(known(&routes), ["B", "SELF_TEST_TOPIC", "X", "Z"]);
 
-    // An invalid range, as a foreign program could send it.
+    // An invalid range, as a third-party program could send it.
     part(Some("Z"), Some("A"), &["B"], 3)
         .into_with(&mut routes, delete)
         .unwrap();
@@ -717,7 +717,8 @@ fn a_living_broker_that_loses_its_place_to_another_one_is_named() {
 
     let other = broker("b", 0, "two", &["T"]);
     assert_eq!(replaced(&mut routes, other).as_deref(), Some("one"));
-    // A new leader has a higher state version, and a broker that left has no place to lose.
+    // Neither case is a conflict: a new leader has a higher state version, and a broker that has
+    // left has no id to lose.
     assert_eq!(
         replaced(
             &mut routes,

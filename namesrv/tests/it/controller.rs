@@ -1,4 +1,4 @@
-//! The controller in real name servers. The brokers are played by the tests.
+//! Tests of the controller in real name servers. The tests play the role of the brokers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl TestPeer {
         self.server = Some(starting.await.unwrap().unwrap());
     }
 
-    /// As a kill for the others: nothing is handed over.
+    /// Stops the name server. To its peers this looks like a kill, because nothing is handed over.
     async fn stop(&mut self) {
         let server = self.server.take().unwrap();
         self.process.spawn(server.shutdown()).await.unwrap();
@@ -120,12 +120,12 @@ impl TestController {
         eventually("a leader", async || self.peers.iter().position(leads)).await
     }
 
-    /// A client of one main port.
+    /// An admin client for the main port of this peer.
     fn admin(&self, peer: usize) -> AdminClient {
         admin_client_on(RemotingClient::default(), self.peers[peer].main_port())
     }
 
-    /// The row of the group, from the leader.
+    /// Reads the group's row from the leader.
     async fn row(&self) -> Option<ControllerBrokerGroupState> {
         let groups = async || {
             self.admin(self.leader().await)
@@ -136,7 +136,7 @@ impl TestController {
         eventually("a status", groups).await.pop()?.state
     }
 
-    /// Waits until this peer has the row on disk and the leader counts on it.
+    /// Waits until this peer has the row on disk and the leader knows that it does.
     async fn await_copy(&self, peer: usize, row: &ControllerBrokerGroupState) {
         let row = serde_json::to_string(row).unwrap().replace('"', "\\\"");
         let state = self.peers[peer].log_file().with_file_name("state");
@@ -162,7 +162,7 @@ struct TestMember {
 }
 
 impl TestMember {
-    /// It has the election timeout of the name servers.
+    /// Creates a member with the same election timeout as the name servers.
     fn new(controller: &TestController, id: u64, replicas: usize) -> Self {
         let timeout_ms = controller.peers[0].config.election_timeout_ms;
         let report = ReplicaHeartbeat {
@@ -218,7 +218,7 @@ impl TestMember {
         Some(row)
     }
 
-    /// As master: replaces the in-sync set.
+    /// Proposes a new in-sync set, as a master does.
     async fn propose(
         &mut self,
         controller: &TestController,
@@ -234,7 +234,7 @@ impl TestMember {
     }
 }
 
-/// Never returns. A master asks for all these members in its in-sync set.
+/// Sends heartbeats for these members forever. The master proposes all of them as its in-sync set.
 async fn keep_beating<const N: usize>(controller: &TestController, mut all: [&mut TestMember; N]) {
     let ids = BTreeSet::from_iter(all.iter().map(|member| member.report.id));
     loop {
@@ -247,7 +247,7 @@ async fn keep_beating<const N: usize>(controller: &TestController, mut all: [&mu
     }
 }
 
-/// Member 1 as master, and member 2 in sync.
+/// Sets up a group with member 1 as master and member 2 in sync.
 async fn pair(controller: &TestController) -> (TestMember, TestMember, ControllerBrokerGroupState) {
     let mut master = TestMember::new(controller, 1, 2);
     let mut slave = TestMember::new(controller, 2, 2);
@@ -278,7 +278,7 @@ async fn the_table_survives_the_loss_of_the_leader_and_a_restart_of_all() {
     for peer in (0..3).filter(|peer| *peer != old) {
         controller.peers[peer].stop().await;
     }
-    // The one that has missed the change is a part of the majority.
+    // The peer that missed the change is now part of the majority.
     controller.peers[old].start().await;
     controller.peers[(old + 1) % 3].start().await;
     assert_eq!(controller.row().await, Some(row));
@@ -303,7 +303,7 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
         slave.beat(&controller).await.filter(is_new)
     })
     .await;
-    // The new leader has listened for the old master first.
+    // The new leader first waited for a heartbeat from the old master.
     assert!(frozen.elapsed() >= row.election_timeout.duration());
 
     let thawing = async { controller.peers[old].process.resume() };
@@ -550,7 +550,7 @@ async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_a
 
 #[apply(simulated_test!)]
 async fn with_an_account_only_its_owner_changes_anything() {
-    // Of the new account, the name servers have only what is derived from it.
+    // For the new account, the name servers have only the derived credentials.
     let account = |user: &str| {
         let (name, secret) = match (user.to_owned(), format!("hidden-{user}")) {
             (name, secret) if name == "new" => {
@@ -562,7 +562,7 @@ async fn with_an_account_only_its_owner_changes_anything() {
             r#"{{"accessKey":"{name}","secretKey":"{secret}"}}"#
         ))
     };
-    // The account is being changed: n0 signs with the new one already.
+    // The account is being rotated: n0 already signs with the new one.
     let controller = TestController::start_with(3, |config| {
         let is_changed = config.controller_d_leger_self_id == "n0";
         let (own, other) = if is_changed {
@@ -650,7 +650,7 @@ async fn another_list_of_peers_is_refused_on_the_network_and_at_the_start() {
     let error = NameServer::start(peer.config.clone()).await.err().unwrap();
     assert!(error.to_string().contains("cannot change"), "{error}");
 
-    // Another address is no other controller.
+    // A changed address alone does not make it a different controller.
     peer.config.controller_d_leger_peers = "n0-127.0.0.1:0".to_owned();
     peer.start().await;
     let address = peer

@@ -433,8 +433,8 @@ async fn a_name_server_may_be_told_to_wait_for_its_brokers() {
     f.server.shutdown().await;
 }
 
-/// A client of a listener gets the addresses that it can reach, and another client the
-/// brokers' own at the same time.
+/// A client of a listener gets the addresses that it can reach, while another client gets the
+/// brokers' own addresses.
 #[tokio::test]
 async fn clients_outside_get_other_addresses() {
     let port = harness::free_port();

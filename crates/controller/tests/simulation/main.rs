@@ -93,15 +93,13 @@ fn history(seed: u64) {
 
 #[test]
 fn every_history_keeps_the_promises_of_its_mode() {
-    let seeds = std::env::var("SIMULATION_SEEDS").unwrap_or_else(|_| "0..240".to_owned());
-    let (from, to) = seeds.split_once("..").expect("SIMULATION_SEEDS=from..to");
-    let seeds = from.parse().unwrap()..to.parse().unwrap();
+    let seeds = seeds::selected_seeds(0..240);
     let fails = |seed: &u64| catch_unwind(|| history(*seed)).is_err();
     let failed: Vec<u64> = seeds.filter(fails).take(10).collect();
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
 }
 
-/// A group that works, its master and a slave.
+/// Starts a healthy group. Returns the world, the master and a slave.
 fn settled(mode: Mode) -> (World, usize, usize) {
     let mut world = World::new(mode, 0);
     let master = world.settle();

@@ -19,7 +19,7 @@ use protocol::controller::{
 
 pub(crate) const STEP: Duration = Duration::from_millis(100);
 const GROUP: &str = "broker-a";
-/// A member gives up a heartbeat or a connection without data after this time.
+/// The timeout of a heartbeat, and of a connection on which no data arrives.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const STREAM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The index of the controller in [`World::cut`].
@@ -71,18 +71,18 @@ pub(crate) struct Process {
     connection: u64,
     heartbeat: Option<Heartbeat>,
     assignment: AssignedReplicaRole,
-    /// It has appended, or may append, in its epoch.
+    /// Whether the process has appended, or may append, in its epoch.
     is_serving: bool,
     wants_heartbeat: bool,
     pub(crate) is_frozen: bool,
     pub(crate) may_lead: bool,
-    /// Positions of messages whose sends wait.
+    /// The positions of messages that are not acknowledged yet.
     pending: VecDeque<u64>,
-    /// The position behind the last message that it has acknowledged in its epoch.
+    /// The position after the last message that the process has acknowledged in its epoch.
     acknowledged_end: u64,
 }
 
-/// The replication connection of a slave, with what is on its way in both directions.
+/// The replication connection of a slave, with the data in flight in both directions.
 struct Stream {
     master_session: u64,
     slave: usize,
@@ -101,13 +101,14 @@ pub(crate) struct World {
     pub(crate) now: Duration,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) processes: Vec<Option<Process>>,
-    /// Links that drop everything, each with its smaller end first.
+    /// Links that drop all traffic. Each pair has the smaller index first.
     pub(crate) cut: BTreeSet<(usize, usize)>,
-    /// One in this many steps of a member, a message or a commit is delayed; 0 for none.
+    /// Each step of a member, message or commit is delayed with a chance of one in this number; 0
+    /// disables delays.
     pub(crate) delays: u32,
     pub(crate) acknowledged: usize,
     table: BrokerGroupStateTable,
-    /// The last committed state, which outlives a lost table.
+    /// The last committed state. It is kept here even if the controller loses its table.
     latest: Option<ControllerBrokerGroupState>,
     controller: Option<Controller>,
     /// A change whose outcome is unknown.
@@ -241,7 +242,7 @@ impl World {
         });
     }
 
-    /// Ends a process, whose connections close.
+    /// Kills a process, which closes its connections.
     pub(crate) fn kill(&mut self, at: usize) {
         let reaches = self.reaches(at, CONTROLLER);
         if let (Some(process), Some(controller)) = (self.processes[at].take(), &mut self.controller)
@@ -251,7 +252,7 @@ impl World {
         }
     }
 
-    /// The machine stays silent until the links are healed.
+    /// Cuts a machine's power. It stays silent until the links are healed.
     pub(crate) fn cut_power(&mut self, at: usize) {
         self.isolate(at);
         self.kill(at);
@@ -272,7 +273,7 @@ impl World {
             .extend(others.map(|other| (at.min(other), at.max(other))));
     }
 
-    /// The name servers lose their majority. A change on its way may or may not survive.
+    /// Makes the name servers lose their majority. A change in flight may or may not survive.
     pub(crate) fn stop_controller(&mut self) {
         self.controller = None;
         if let Some(change) = self.uncommitted.take().filter(|_| self.rng.bool()) {
@@ -288,7 +289,8 @@ impl World {
     pub(crate) fn lose_controller_volumes(&mut self) {
         self.stop_controller();
         self.table = BrokerGroupStateTable::default();
-        // No response is on its way for as long as three name servers take to start anew.
+        // Drop the heartbeats in flight: no response is delayed for as long as three name servers
+        // take to restart.
         for process in self.processes.iter_mut().flatten() {
             process.heartbeat = None;
         }
@@ -337,7 +339,7 @@ impl World {
         let election = self.state().election.reason;
         let epoch = self.state().epoch;
         if before.is_none() {
-            // An epoch of which nothing is left can be used again.
+            // An epoch may be reused if no volume has a trace of it.
             assert!(self.volumes.iter().all(|v| v.epochs.highest() < epoch));
             self.masters.retain(|former, _| *former < epoch);
         }
@@ -346,7 +348,8 @@ impl World {
             return;
         }
 
-        // Only what no member has reported may be lost, unless a person has accepted more.
+        // Only messages that no member has reported may be lost, unless an administrator has
+        // accepted a larger loss.
         let controller = self.controller.as_ref();
         let status = controller.map(|controller| controller.status(&self.table, self.now));
         let has = |at: usize, position: u64, message: u64| {
@@ -533,7 +536,8 @@ impl World {
         self.streams = streams;
         let is_deposed = self.state().epoch > epoch;
 
-        // After these elections a former master goes on until it hears of them.
+        // After an election that does not fence it, a former master continues until it learns of
+        // the election.
         if is_deposed && !self.is_fenced(epoch) {
             return;
         }
@@ -589,7 +593,8 @@ impl World {
         }
     }
 
-    /// Whether the election after this epoch took a member for which its master waits.
+    /// Whether the election after this epoch chose a member whose acknowledgement the epoch's
+    /// master needs, which fences that master.
     fn is_fenced(&self, epoch: u64) -> bool {
         self.state().epoch == epoch + 1 && self.state().election.reason.is_clean()
     }
@@ -679,7 +684,7 @@ impl World {
         self.heal();
         self.run(Duration::from_secs(8));
 
-        // The remedy for a log that the group has given up.
+        // Apply the remedy for members whose log the group has abandoned.
         for at in 0..self.mode.members {
             let process = self.processes[at].as_ref().unwrap();
             if process

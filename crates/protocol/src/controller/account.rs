@@ -1,17 +1,18 @@
 //! The account that signs requests to the controller.
 //!
-//! It is derived from the brokers' account by a one-way function. So brokers and tools need no
-//! second secret, and a name server that has only this account cannot sign in to a broker.
+//! It is derived from the brokers' account by a one-way function. Brokers and tools therefore need
+//! no second secret, and a name server that has only the derived account cannot sign in to a
+//! broker.
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
 use crate::request_code;
 
-/// Ends the name of a derived account.
+/// The suffix of a derived account's name.
 const SUFFIX: &str = "@controller";
 
-/// The requests for which the controller wants a signature.
+/// The requests for which the controller requires a signature.
 pub const SIGNED_REQUESTS: [i32; 4] = [
     request_code::CONTROLLER_ELECT_MASTER,
     request_code::CLEAN_BROKER_DATA,
@@ -19,17 +20,20 @@ pub const SIGNED_REQUESTS: [i32; 4] = [
     request_code::CONTROLLER_RAFT_MESSAGE,
 ];
 
-/// Access key and secret key for the controller: the access key with `@controller`, and the
-/// HMAC-SHA256 (RFC 2104) of that name under the secret key, in hexadecimal. An account that was
-/// derived already stays as it is.
+/// Derives the access key and secret key for the controller. An already derived account is returned
+/// unchanged.
+///
+/// The new access key is the given one with `@controller` appended. The new secret key is the
+/// HMAC-SHA256 (RFC 2104) of that name under the given secret key, in hexadecimal.
 pub fn derive(access_key: &str, secret_key: &str) -> (String, String) {
     if access_key.ends_with(SUFFIX) {
         return (access_key.to_owned(), secret_key.to_owned());
     }
+
     let name = format!("{access_key}{SUFFIX}");
-    // A key of any length is valid.
-    let mac = Hmac::<Sha256>::new_from_slice(secret_key.as_bytes());
-    let mut mac = mac.unwrap_or_else(|_| Hmac::new(&[0; 64].into()));
+    // HMAC accepts a key of any length, so the fallback is never used.
+    let mut mac = Hmac::<Sha256>::new_from_slice(secret_key.as_bytes())
+        .unwrap_or_else(|_| Hmac::new(&[0; 64].into()));
     mac.update(name.as_bytes());
     let digest = mac.finalize().into_bytes();
     let secret = digest.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -13,7 +13,7 @@ use crate::body::BrokerMemberGroup;
 pub struct ElectMasterRequestHeader {
     /// The cluster of the group; may be empty.
     pub cluster_name: String,
-    /// The group.
+    /// The name of the broker group.
     pub broker_name: String,
     /// The member that shall be master. Without one, or with -1, the controller chooses.
     pub broker_id: Option<i64>,
@@ -53,7 +53,7 @@ pub struct ElectMasterResponseBody {
 pub struct SyncStateSet {
     /// The members that are in sync.
     pub sync_state_set: BTreeSet<ReplicaId>,
-    /// As in [`ElectMasterResponseHeader`].
+    /// The version of the group's state, as in [`ElectMasterResponseHeader`].
     pub sync_state_set_epoch: i32,
 }
 
@@ -65,7 +65,7 @@ pub struct GetMetaDataResponseHeader {
     pub group: String,
     /// The leader's id in `controllerDLegerPeers`, if there is a leader.
     pub controller_leader_id: Option<String>,
-    /// The leader's address there.
+    /// The leader's address in `controllerDLegerPeers`.
     pub controller_leader_address: Option<String>,
     /// Whether the responding server is the leader.
     pub is_leader: bool,
@@ -79,7 +79,7 @@ pub struct GetMetaDataResponseHeader {
 pub struct CleanControllerBrokerDataRequestHeader {
     /// The cluster of the group; may be empty.
     pub cluster_name: String,
-    /// The group.
+    /// The name of the broker group.
     pub broker_name: String,
     /// Member ids, separated by `;`. Empty: the whole group.
     pub broker_controller_ids_to_clean: String,
@@ -90,7 +90,7 @@ pub struct CleanControllerBrokerDataRequestHeader {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BrokerReplicasInfo {
-    /// By `brokerName`.
+    /// The groups, keyed by `brokerName`.
     pub replicas_info_table: BTreeMap<String, ReplicasInfo>,
 }
 
@@ -104,11 +104,11 @@ pub struct ReplicasInfo {
     pub master_address: Option<String>,
     /// [`super::ControllerBrokerGroupState::epoch`].
     pub master_epoch: u64,
-    /// As in [`ElectMasterResponseHeader`].
+    /// The version of the group's state, as in [`ElectMasterResponseHeader`].
     pub sync_state_set_epoch: i32,
     /// The members that are in sync.
     pub in_sync_replicas: Vec<ReplicaIdentity>,
-    /// The other members.
+    /// The members that are not in sync.
     pub not_in_sync_replicas: Vec<ReplicaIdentity>,
 }
 
@@ -116,12 +116,12 @@ pub struct ReplicasInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReplicaIdentity {
-    /// The group.
+    /// The name of the broker group.
     pub broker_name: String,
     /// The member's id in its group.
     pub broker_id: ReplicaId,
-    /// Its address for clients.
+    /// The member's address for clients.
     pub broker_address: String,
-    /// Whether its heartbeats arrive.
+    /// Whether the member's heartbeats are arriving.
     pub alive: bool,
 }

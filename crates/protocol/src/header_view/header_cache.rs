@@ -1,8 +1,8 @@
-//! Remembers the last headers of a connection. A client repeats most of its header in each request,
+//! Caches the last headers of a connection. A client repeats most of its header in each request,
 //! and comparing costs a tenth of parsing.
 //!
-//! If a JSON header has the same length as a remembered one, and differs only inside ext values and
-//! in the digits of the opaque, then all fields are at the same positions.
+//! If a JSON header has the same length as a cached one, and differs only inside ext values and in
+//! the digits of the opaque, then all fields are at the same positions.
 
 use std::num::NonZeroU32;
 
@@ -10,14 +10,14 @@ use super::send_cache::CachedSendHeader;
 use super::{JsonHeaderFieldIndex, RemotingHeaderView, is_quoted};
 use crate::{DecodeError, SerializeType};
 
-/// Number of remembered headers, each with another length, because the length of values changes
-/// from time to time.
+/// Number of cached headers. Each has a different length, because the lengths of values change from
+/// time to time.
 const CACHE_CAPACITY: usize = 4;
-/// Longer headers are not remembered, to save memory for idle connections.
+/// Longer headers are not cached, to save memory on idle connections.
 const MAX_CACHED_HEADER_LEN: usize = 1024;
 /// A number with this many digits always fits into an `i32`.
 const MAX_DIGITS: usize = 9;
-/// Most sends that are parsed before another one is learned.
+/// The maximum number of cache misses in a row before the cached send header is replaced.
 const MAX_RELEARN_INTERVAL: u32 = 1024;
 
 /// The last headers of one connection.
@@ -26,7 +26,7 @@ pub struct RemotingHeaderCache {
     entries: [CachedRemotingHeader; CACHE_CAPACITY],
     /// Positions of the fields in the last parsed header.
     last_header_field_index: JsonHeaderFieldIndex,
-    /// How many sends were learned.
+    /// How many send headers have been cached so far. Layout ids are derived from it.
     cached_send_count: u32,
 }
 
@@ -38,15 +38,15 @@ struct CachedRemotingHeader {
     /// 0xFF for each byte that must be equal, 0 for the others.
     fixed_byte_mask: Vec<u8>,
     index: JsonHeaderFieldIndex,
-    /// The parts that do not change.
+    /// The parts of the parsed header that do not change.
     view: Option<RemotingHeaderView<'static>>,
-    /// Length of the last header that was parsed and not remembered.
+    /// Length of the last header that missed this entry and had to be parsed.
     last_missed_header_len: usize,
-    /// `header`, if it is a send.
+    /// The parsed form of `header`, if it is the header of a send request.
     send_header: Option<Box<CachedSendHeader>>,
-    /// Sends in a row that have the structure of `header` but do not repeat it, and how many of
-    /// them are tolerated.
+    /// How many headers in a row had the structure of `header` but did not match `send_header`.
     consecutive_misses: u32,
+    /// How many such misses are tolerated before `send_header` is replaced.
     max_misses: u32,
 }
 
@@ -60,62 +60,71 @@ impl RemotingHeaderCache {
         &'a mut self,
         serialize_type: SerializeType,
         header: &'a [u8],
-        strict: &'a mut Vec<u8>,
+        strict_json: &'a mut Vec<u8>,
     ) -> Result<RemotingHeaderView<'a>, DecodeError> {
         if serialize_type != SerializeType::Json {
-            return RemotingHeaderView::parse_dialect(serialize_type, header, strict);
+            return RemotingHeaderView::parse_dialect(serialize_type, header, strict_json);
         }
+
         let slot = header.len() % CACHE_CAPACITY;
-        let known = &mut self.entries[slot];
-        let numbers = known
+        let entry = &mut self.entries[slot];
+
+        // Fastest: the header repeats the cached send header.
+        let numbers = entry
             .send_header
             .as_ref()
-            .and_then(|send| send.numbers(&known.header, header));
+            .and_then(|send| send.numbers(&entry.header, header));
         if let Some(numbers) = numbers
-            && let Some(view) = known.view_with_opaque(header)
+            && let Some(view) = entry.view_with_opaque(header)
         {
-            (known.last_missed_header_len, known.consecutive_misses) = (0, 0);
-            let mut view = view.indexed(header, &known.index);
-            view.send_cache_hit = known
+            entry.last_missed_header_len = 0;
+            entry.consecutive_misses = 0;
+            let mut view = view.indexed(header, &entry.index);
+            view.send_cache_hit = entry
                 .send_header
                 .as_ref()
                 .map(|send| send.repeated(header, numbers));
             return Ok(view);
         }
-        if let Some(view) = known.view_of(header) {
-            known.last_missed_header_len = 0;
-            if known.should_relearn() {
+
+        // Next best: the header has the cached structure, so the cached positions apply.
+        if let Some(view) = entry.view_of(header) {
+            entry.last_missed_header_len = 0;
+            if entry.should_relearn() {
                 let layout = next_layout(&mut self.cached_send_count, slot);
-                known.learn(header, &view.indexed(header, &known.index.clone()), layout);
+                entry.learn(header, &view.indexed(header, &entry.index.clone()), layout);
             }
-            return Ok(view.indexed(header, &known.index));
+            return Ok(view.indexed(header, &entry.index));
         }
+
+        // Otherwise parse the header, and cache it if the last miss had the same length.
         let Ok(view) = RemotingHeaderView::parse_json(header, &mut self.last_header_field_index)
         else {
-            return RemotingHeaderView::parse_dialect(serialize_type, header, strict);
+            return RemotingHeaderView::parse_dialect(serialize_type, header, strict_json);
         };
         if header.len() <= MAX_CACHED_HEADER_LEN {
-            if known.last_missed_header_len == header.len() {
-                known.remember(header, &view, &self.last_header_field_index);
+            if entry.last_missed_header_len == header.len() {
+                entry.remember(header, &view, &self.last_header_field_index);
                 let layout = next_layout(&mut self.cached_send_count, slot);
-                known.learn(header, &view, layout);
+                entry.learn(header, &view, layout);
             }
-            known.last_missed_header_len = header.len();
+            entry.last_missed_header_len = header.len();
         }
         Ok(view.indexed(header, &self.last_header_field_index))
     }
 }
 
-/// A number for the properties of a send. Of those that are remembered at the same time, each has
-/// another remainder by [`CACHE_CAPACITY`].
-fn next_layout(learned: &mut u32, slot: usize) -> Option<NonZeroU32> {
-    *learned = learned.wrapping_add(1);
-    NonZeroU32::new(learned.wrapping_mul(CACHE_CAPACITY as u32) + slot as u32)
+/// Returns a new layout id for the properties of a send header. Ids that are cached at the same
+/// time differ modulo [`CACHE_CAPACITY`].
+fn next_layout(cached_send_count: &mut u32, slot: usize) -> Option<NonZeroU32> {
+    *cached_send_count = cached_send_count.wrapping_add(1);
+    NonZeroU32::new(cached_send_count.wrapping_mul(CACHE_CAPACITY as u32) + slot as u32)
 }
 
 impl CachedRemotingHeader {
-    /// Whether a header that has the structure of the known send, but does not repeat it, should
-    /// take its place. A client whose sends always differ is asked less and less often.
+    /// Counts a miss of the cached send header, and returns whether to replace it with the current
+    /// header. The interval doubles each time, so that a client whose headers always differ costs
+    /// little.
     fn should_relearn(&mut self) -> bool {
         if self.send_header.is_none() {
             return false;
@@ -129,7 +138,7 @@ impl CachedRemotingHeader {
         true
     }
 
-    /// Learns a send with the structure of the remembered header. It takes its place.
+    /// Replaces the cached send header with `header`, which must have the cached structure.
     fn learn(&mut self, header: &[u8], view: &RemotingHeaderView<'_>, layout: Option<NonZeroU32>) {
         self.send_header = None;
         let (Some(layout), Some(fields)) = (layout, self.index.fields()) else {
@@ -142,12 +151,12 @@ impl CachedRemotingHeader {
         }
     }
 
-    /// The view of a header with the same structure, without its ext fields.
+    /// Returns the view of `header` without its ext fields, if it has the cached structure.
     fn view_of(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
         if header.len() != self.header.len() {
             return None;
         }
-        // There is no branch, so that the compiler can compare many bytes at a time. A new quote or
+        // The comparison has no branches, so that the compiler can vectorize it. A new quote or
         // backslash would change where a text ends, so it counts as a difference.
         let bytes = header.iter().zip(&self.header).zip(&self.fixed_byte_mask);
         let changed = bytes.fold(0, |changed, ((&new, &old), &fixed)| {
@@ -160,7 +169,7 @@ impl CachedRemotingHeader {
         self.view_with_opaque(header)
     }
 
-    /// The remembered view with the number of this request.
+    /// Returns the cached view with the opaque of `header`, or `None` if that is not all digits.
     fn view_with_opaque(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
         let mut opaque = 0;
         for byte in &header[self.index.opaque.range()] {
@@ -175,6 +184,7 @@ impl CachedRemotingHeader {
         Some(view)
     }
 
+    /// Replaces this entry with `header`. The entry stays empty if the header cannot be cached.
     fn remember(
         &mut self,
         header: &[u8],
@@ -185,6 +195,7 @@ impl CachedRemotingHeader {
             max_misses: 1,
             ..Self::default()
         };
+
         let opaque = &header[index.opaque.range()];
         let (Some(view), Some(fields)) = (view.without_ext(), index.fields()) else {
             return;
@@ -192,21 +203,25 @@ impl CachedRemotingHeader {
         if !(1..=MAX_DIGITS).contains(&opaque.len()) || !opaque.iter().all(u8::is_ascii_digit) {
             return;
         }
+
+        // The opaque and the quoted values may change, except for the quotes and backslashes in
+        // them.
         self.fixed_byte_mask = vec![0xFF; header.len()];
         self.fixed_byte_mask[index.opaque.range()].fill(0);
         for &[_, value] in fields {
-            // A number or boolean without quotes ends where its digits or letters end.
-            if is_quoted(header, value) {
-                for at in value.range() {
-                    self.fixed_byte_mask[at] = if matches!(header[at], b'"' | b'\\') {
-                        0xFF
-                    } else {
-                        0
-                    };
-                }
+            // An unquoted number or boolean must stay as it is, since a change could move its end.
+            if !is_quoted(header, value) {
+                continue;
+            }
+            for position in value.range() {
+                let is_fixed = matches!(header[position], b'"' | b'\\');
+                self.fixed_byte_mask[position] = if is_fixed { 0xFF } else { 0 };
             }
         }
-        (self.header, self.index, self.view) = (header.to_vec(), *index, Some(view));
+
+        self.header = header.to_vec();
+        self.index = *index;
+        self.view = Some(view);
     }
 }
 
@@ -236,8 +251,8 @@ mod tests {
         read.map(|view| command(&view))
     }
 
-    /// Parses two headers on one connection. Returns the result for the second, and whether it was
-    /// remembered.
+    /// Parses two headers on one connection. Returns the result for the second, and whether it hit
+    /// the cache.
     fn read_after(first: &str, second: &str) -> (Result<RemotingCommand, DecodeError>, bool) {
         let mut memory = RemotingHeaderCache::default();
         let mut strict = Vec::new();
@@ -288,7 +303,7 @@ mod tests {
         assert!(memory.entries.iter().all(|known| known.header.is_empty()));
     }
 
-    /// Everything that the broker reads of a send.
+    /// Everything that the broker reads from a send header, as text.
     fn sent(view: &RemotingHeaderView<'_>) -> String {
         let send = match SendHeader::parse(view) {
             Ok(send) => send,
@@ -303,8 +318,8 @@ mod tests {
         format!("{header:?} {:?}", String::from_utf8(properties).unwrap())
     }
 
-    /// Parses a header on a connection that has learned others. Returns what is read of it, and the
-    /// number of its properties.
+    /// Parses a header on a connection that has cached others. Returns what is read from it, and
+    /// the layout id of its properties.
     fn repeat(first: &[String], second: &str) -> (String, Option<NonZeroU32>) {
         let mut memory = RemotingHeaderCache::default();
         let mut strict = Vec::new();
@@ -341,7 +356,7 @@ mod tests {
         let again = whole(1002, 0, 1_700_000_000_999, true, "7F02", "/+=x");
         for (learned, second, repeats) in [
             (vec![&first, &first], &again, true),
-            // Other values are parsed, and learned when they come again.
+            // Headers with other values are parsed, and cached when they are repeated.
             (
                 vec![&first, &first],
                 &again.replace("topic", "other"),
@@ -399,7 +414,7 @@ mod tests {
                 second[at] = byte;
             }
             let second = String::from_utf8(second).unwrap();
-            // Both as the second one and as one that is learned itself.
+            // Check the changed header both as a lookup and after it has been cached itself.
             for learned in [vec![first.clone(); 2], vec![first.clone(), first, second.clone(), second.clone()]] {
                 if learned.iter().all(|header| sent_alone(header) != "no header") {
                     proptest::prop_assert_eq!(repeat(&learned, &second).0, sent_alone(&second));

@@ -1,4 +1,4 @@
-//! Sends and their responses, read and written without maps and allocations.
+//! The headers of send requests and their responses, read and written without maps or allocations.
 
 use std::borrow::Cow;
 use std::num::NonZeroU32;
@@ -46,7 +46,7 @@ pub struct SendHeader<'a> {
     pub batch: bool,
     /// The broker that the client addresses; older clients send none.
     pub broker_name: Option<Cow<'a, str>>,
-    /// Set if the connection repeats a known send.
+    /// Set if this header repeats a send header that the connection has cached.
     pub(super) cache_hit: Option<SendHeaderCacheHit<'a>>,
 }
 
@@ -60,10 +60,10 @@ pub(super) fn uses_short_field_names(code: i32) -> bool {
     )
 }
 
-/// The letter of a field of [`SendHeader`].
+/// Returns the one-letter name of a field of [`SendHeader`], or `None` for an unknown field.
 #[inline]
-pub(super) fn short_field_name(letters: bool, name: &[u8]) -> Option<u8> {
-    match (letters, name) {
+pub(super) fn short_field_name(has_short_names: bool, name: &[u8]) -> Option<u8> {
+    match (has_short_names, name) {
         (true, [letter @ b'a'..=b'n']) => Some(*letter),
         (true, _) => None,
         (false, name) => Some(match name {
@@ -87,7 +87,8 @@ pub(super) fn short_field_name(letters: bool, name: &[u8]) -> Option<u8> {
 }
 
 impl<'a> SendHeader<'a> {
-    /// Only `topic` and `queueId` are required. Other missing fields count as zero or empty.
+    /// Reads the header from a view. Only `topic` and `queueId` are required; other missing fields
+    /// default to zero or empty.
     ///
     /// # Errors
     ///
@@ -96,12 +97,13 @@ impl<'a> SendHeader<'a> {
         if let Some(header) = view.send_cache_hit.and_then(SendHeaderCacheHit::send) {
             return Ok(header);
         }
-        let letters = uses_short_field_names(view.code);
+
+        let has_short_names = uses_short_field_names(view.code);
         let mut header = SendHeader::default();
         let mut topic = None;
         let mut queue_id = None;
         for (key, value) in view.ext() {
-            let Some(letter) = short_field_name(letters, key.bytes) else {
+            let Some(letter) = short_field_name(has_short_names, key.bytes) else {
                 continue;
             };
             match letter {
@@ -124,14 +126,16 @@ impl<'a> SendHeader<'a> {
                 _ => {}
             }
         }
+
         header.topic = topic.ok_or_else(|| CustomHeaderError::missing("topic"))?;
         header.queue_id = queue_id.ok_or_else(|| CustomHeaderError::missing("queueId"))?;
         Ok(header)
     }
 
-    /// Appends the properties as UTF-8 text. All messages of a connection for which this returns
-    /// the same number have the same properties at the same places, with equal values but for those
-    /// of UNIQ_KEY, KEYS and TAGS.
+    /// Appends the properties as UTF-8 text, and returns their layout id if the header was cached.
+    ///
+    /// Messages of one connection with the same layout id have the same properties at the same
+    /// positions. Their values are equal too, except those of UNIQ_KEY, KEYS and TAGS.
     pub fn append_properties(&self, out: &mut Vec<u8>) -> Option<NonZeroU32> {
         match self.cache_hit {
             Some(repetition) => Some(repetition.append_properties(out)),
@@ -185,6 +189,7 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
             remark: response.remark,
         },
     );
+
     frame.text("MSG_REGION", response.region);
     frame.text("TRACE_ON", if response.trace_on { "true" } else { "false" });
     frame.text("msgId", response.msg_id);
@@ -196,6 +201,7 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
     if let Some(handle) = response.recall_handle {
         frame.text("recallHandle", handle);
     }
+
     frame.end(0);
 }
 
@@ -203,13 +209,13 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
 /// equal in all responses of a broker are encoded only once.
 #[derive(Clone, Debug)]
 pub struct SendResponseTemplate {
-    /// Begins with room for the length fields.
+    /// The start of the frame up to the opaque, beginning with room for the length fields.
     bytes_before_opaque: Vec<u8>,
     bytes_before_offset: Vec<u8>,
 }
 
-/// The end of a response, put together here because each piece that is appended to a buffer costs a
-/// check and a call.
+/// A stack buffer for the end of a response. Appending each piece to the output buffer instead
+/// would cost a capacity check and a call.
 struct SendResponseSuffixBuffer {
     bytes: [u8; Self::LONGEST],
     len: usize,
@@ -230,19 +236,20 @@ impl SendResponseTemplate {
     /// `host` is the beginning of every message id of the broker: its address and port in
     /// upper-case hexadecimal digits.
     pub fn new(host: &str, region: &str, trace_on: bool) -> Self {
-        let mut middle = BytesMut::new();
-        middle.put_slice(b",\"serializeTypeCurrentRPC\":\"JSON\",\"version\":");
-        put_int(&mut middle, VERSION);
-        middle.put_slice(b",\"extFields\":{\"MSG_REGION\":");
-        put_json_str(&mut middle, region);
-        middle.put_slice(b",\"TRACE_ON\":");
-        put_json_str(&mut middle, if trace_on { "true" } else { "false" });
-        middle.put_slice(b",\"msgId\":\"");
-        middle.put_slice(host.as_bytes());
+        let mut before_offset = BytesMut::new();
+        before_offset.put_slice(b",\"serializeTypeCurrentRPC\":\"JSON\",\"version\":");
+        put_int(&mut before_offset, VERSION);
+        before_offset.put_slice(b",\"extFields\":{\"MSG_REGION\":");
+        put_json_str(&mut before_offset, region);
+        before_offset.put_slice(b",\"TRACE_ON\":");
+        put_json_str(&mut before_offset, if trace_on { "true" } else { "false" });
+        before_offset.put_slice(b",\"msgId\":\"");
+        before_offset.put_slice(host.as_bytes());
+
         Self {
             bytes_before_opaque:
                 b"\0\0\0\0\0\0\0\0{\"code\":0,\"flag\":1,\"language\":\"JAVA\",\"opaque\":".to_vec(),
-            bytes_before_offset: middle.to_vec(),
+            bytes_before_offset: before_offset.to_vec(),
         }
     }
 
@@ -256,21 +263,24 @@ impl SendResponseTemplate {
         queue_offset: i64,
     ) {
         const HEX: &[u8; 16] = b"0123456789ABCDEF";
+
         let start = out.len();
         out.put_slice(&self.bytes_before_opaque);
         put_int(out, opaque);
         out.put_slice(&self.bytes_before_offset);
+
         let mut tail = SendResponseSuffixBuffer {
             bytes: [0; SendResponseSuffixBuffer::LONGEST],
             len: 0,
         };
-        let digit = |at: usize| HEX[(phy_offset >> (60 - 4 * at)) as usize & 15];
+        let digit = |index: usize| HEX[(phy_offset >> (60 - 4 * index)) as usize & 15];
         tail.put(&std::array::from_fn::<u8, 16, _>(digit));
         tail.put(b"\",\"queueId\":\"");
         tail.put(itoa::Buffer::new().format(queue_id).as_bytes());
         tail.put(b"\",\"queueOffset\":\"");
         tail.put(itoa::Buffer::new().format(queue_offset).as_bytes());
         tail.put(b"\"}}");
+
         out.put_slice(&tail.bytes[..tail.len]);
         end_frame(out, start, SerializeType::Json, 0);
     }

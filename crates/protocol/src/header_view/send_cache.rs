@@ -1,6 +1,7 @@
-//! The next send of a producer differs from its last one in few values: request number, queue,
-//! time, and the unique key. The rest is not parsed again, and the escapes in the properties are
-//! not resolved again.
+//! Caches the header of a producer's send request.
+//!
+//! The next request usually differs in only a few values: the opaque, the queue, the time and the
+//! unique key. The rest is not parsed again, and the properties are not unescaped again.
 
 use std::borrow::Cow;
 use std::num::NonZeroU32;
@@ -12,10 +13,11 @@ use crate::message::{NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR};
 use crate::request_code;
 use crate::text::EscapedHeaderText;
 
-/// Properties whose values differ from message to message. The broker needs only the places of
+/// Properties whose values differ from message to message. The broker needs only the positions of
 /// these values.
 const CHANGING_PROPERTIES: [&str; 3] = ["UNIQ_KEY", "KEYS", "TAGS"];
-/// A send that was parsed, and what a repetition of it may change.
+
+/// A parsed send header, and which of its bytes may differ in a later header that repeats it.
 #[derive(Debug)]
 pub(super) struct CachedSendHeader {
     /// 0xFF for each byte that must be equal, 0 for the others.
@@ -27,17 +29,18 @@ pub(super) struct CachedSendHeader {
     producer_group: HeaderTextSpan,
     default_topic: HeaderTextSpan,
     raw_properties: HeaderTextSpan,
-    /// What does not change. The texts that are not copied are empty.
+    /// The fields that do not change. Texts that are read from each request's header are empty
+    /// here.
     fixed_fields: SendHeader<'static>,
     /// The properties with their escapes resolved.
     unescaped_properties: Vec<u8>,
-    /// Values within the properties that may change: where they are in the header, and where in
-    /// `properties`.
+    /// The property values that may change: their span in the header, and their offset in
+    /// `unescaped_properties`.
     variable_properties: Vec<(HeaderTextSpan, usize)>,
     layout_id: NonZeroU32,
 }
 
-/// A header that repeats a known send.
+/// A header that repeats a [`CachedSendHeader`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SendHeaderCacheHit<'a> {
     cached: &'a CachedSendHeader,
@@ -46,8 +49,54 @@ pub(super) struct SendHeaderCacheHit<'a> {
     born_timestamp: i64,
 }
 
+/// The positions of those values in a send header that the cache reads from each request or
+/// ignores.
+#[derive(Default)]
+struct SendFieldSpans {
+    queue_id: Option<HeaderTextSpan>,
+    born_timestamp: Option<HeaderTextSpan>,
+    producer_group: Option<HeaderTextSpan>,
+    default_topic: Option<HeaderTextSpan>,
+    raw_properties: Option<HeaderTextSpan>,
+    /// The plain, quoted values of fields that [`SendHeader`] does not have, such as a signature.
+    unknown_fields: Vec<HeaderTextSpan>,
+}
+
+impl SendFieldSpans {
+    /// Locates the values among the `fields` of a request with this `code`. Returns `None` if one
+    /// of the named fields occurs twice.
+    #[inline]
+    fn locate(header: &[u8], code: i32, fields: &[[HeaderTextSpan; 2]]) -> Option<Self> {
+        let has_short_names = uses_short_field_names(code);
+        let mut spans = Self::default();
+
+        for &[key, value] in fields {
+            let slot = match short_field_name(has_short_names, key.text(header)?.bytes) {
+                Some(b'e') => &mut spans.queue_id,
+                Some(b'g') => &mut spans.born_timestamp,
+                Some(b'a') => &mut spans.producer_group,
+                Some(b'c') => &mut spans.default_topic,
+                Some(b'i') => &mut spans.raw_properties,
+                Some(_) => continue,
+                None => {
+                    if is_quoted(header, value) && is_plain(&header[value.range()]) {
+                        spans.unknown_fields.push(value);
+                    }
+                    continue;
+                }
+            };
+            if slot.is_some() {
+                return None;
+            }
+            *slot = Some(value);
+        }
+        Some(spans)
+    }
+}
+
 impl CachedSendHeader {
-    /// Learns from a header with these fields. `None` if it is not a send, or an unusual one.
+    /// Builds the cached form of a header with these fields. Returns `None` if it is not a send
+    /// request, or an unusual one.
     pub(super) fn learn(
         header: &[u8],
         view: &RemotingHeaderView<'_>,
@@ -64,61 +113,37 @@ impl CachedSendHeader {
             return None;
         }
         let send = SendHeader::parse(view).ok()?;
-        let mut fixed_byte_mask = vec![0xFF; header.len()];
-        fixed_byte_mask[opaque.range()].fill(0);
-        let mut variable_fields = Vec::new();
-        let mut found = [None; 5];
-        for &[key, value] in fields {
-            let letter =
-                short_field_name(uses_short_field_names(view.code), key.text(header)?.bytes);
-            let at = match letter {
-                Some(b'e') => 0,
-                Some(b'g') => 1,
-                Some(b'a') => 2,
-                Some(b'c') => 3,
-                Some(b'i') => 4,
-                Some(_) => continue,
-                None => {
-                    // Nobody here reads it. It may be a signature.
-                    if is_quoted(header, value) && is_plain(&header[value.range()]) {
-                        fixed_byte_mask[value.range()].fill(0);
-                        variable_fields.push(value);
-                    }
-                    continue;
-                }
-            };
-            if found[at].replace(value).is_some() {
-                return None;
-            }
-        }
-        let [
-            queue_id,
-            born_timestamp,
-            producer_group,
-            default_topic,
-            raw_properties,
-        ] = found;
-        let queue_id = queue_id?;
-        let born_timestamp = born_timestamp?;
-        for number in [queue_id, born_timestamp] {
-            digits(header, number)?;
-            fixed_byte_mask[number.range()].fill(0);
-        }
+        let spans = SendFieldSpans::locate(header, view.code, fields)?;
+
+        // The queue id and the timestamp must be plain numbers.
+        let queue_id = spans.queue_id?;
+        let born_timestamp = spans.born_timestamp?;
+        digits(header, queue_id)?;
+        digits(header, born_timestamp)?;
+
         let mut properties = Vec::new();
         send.properties.append_to(&mut properties);
-        let raw_properties = raw_properties.unwrap_or_default();
+        let raw_properties = spans.raw_properties.unwrap_or_default();
         let variable_properties = changing_values(header, raw_properties, &properties);
-        for (value, _) in &variable_properties {
-            fixed_byte_mask[value.range()].fill(0);
-            variable_fields.push(*value);
+
+        // Exclude everything that may change from the comparison with later headers.
+        let mut variable_fields = spans.unknown_fields;
+        variable_fields.extend(variable_properties.iter().map(|(span, _)| *span));
+        let mut fixed_byte_mask = vec![0xFF; header.len()];
+        for span in [opaque, queue_id, born_timestamp]
+            .iter()
+            .chain(&variable_fields)
+        {
+            fixed_byte_mask[span.range()].fill(0);
         }
+
         Some(Self {
             fixed_byte_mask,
             variable_fields,
             queue_id,
             born_timestamp,
-            producer_group: producer_group.unwrap_or_default(),
-            default_topic: default_topic.unwrap_or_default(),
+            producer_group: spans.producer_group.unwrap_or_default(),
+            default_topic: spans.default_topic.unwrap_or_default(),
             raw_properties,
             fixed_fields: SendHeader {
                 producer_group: EscapedHeaderText::default(),
@@ -135,23 +160,30 @@ impl CachedSendHeader {
         })
     }
 
-    /// Queue and time of a header that repeats this send. `known` is a header that did.
-    pub(super) fn numbers(&self, known: &[u8], header: &[u8]) -> Option<(i32, i64)> {
-        if header.len() != self.fixed_byte_mask.len() || known.len() != self.fixed_byte_mask.len() {
-            return None;
-        }
-        let bytes = header.iter().zip(known).zip(&self.fixed_byte_mask);
-        let changed = bytes.fold(0, |changed, ((&new, &old), &steady)| {
-            changed | (new ^ old) & steady
-        });
-        if changed != 0
-            || !self
-                .variable_fields
-                .iter()
-                .all(|value| is_plain(&header[value.range()]))
+    /// Returns the queue id and born timestamp of `header`, if it repeats this cached header.
+    /// `cached_header` holds the bytes to compare with.
+    pub(super) fn numbers(&self, cached_header: &[u8], header: &[u8]) -> Option<(i32, i64)> {
+        if header.len() != self.fixed_byte_mask.len()
+            || cached_header.len() != self.fixed_byte_mask.len()
         {
             return None;
         }
+
+        let bytes = header.iter().zip(cached_header).zip(&self.fixed_byte_mask);
+        let changed = bytes.fold(0, |changed, ((&new, &old), &fixed)| {
+            changed | (new ^ old) & fixed
+        });
+        if changed != 0 {
+            return None;
+        }
+        let has_plain_values = self
+            .variable_fields
+            .iter()
+            .all(|value| is_plain(&header[value.range()]));
+        if !has_plain_values {
+            return None;
+        }
+
         let queue_id = i32::try_from(digits(header, self.queue_id)?).ok()?;
         Some((queue_id, digits(header, self.born_timestamp)?))
     }
@@ -171,94 +203,101 @@ impl CachedSendHeader {
 }
 
 impl<'a> SendHeaderCacheHit<'a> {
-    /// What [`SendHeader::parse`] reads in this header.
+    /// Returns the same as [`SendHeader::parse`], without parsing.
     pub(super) fn send(self) -> Option<SendHeader<'a>> {
-        let CachedSendHeader {
-            fixed_fields: same, ..
-        } = self.cached;
+        let fixed = &self.cached.fixed_fields;
         Some(SendHeader {
             producer_group: self.cached.producer_group.text(self.header)?,
-            topic: Cow::Borrowed(&same.topic),
+            topic: Cow::Borrowed(&fixed.topic),
             default_topic: self.cached.default_topic.text(self.header)?,
-            default_topic_queue_nums: same.default_topic_queue_nums,
+            default_topic_queue_nums: fixed.default_topic_queue_nums,
             queue_id: self.queue_id,
-            sys_flag: same.sys_flag,
+            sys_flag: fixed.sys_flag,
             born_timestamp: self.born_timestamp,
-            flag: same.flag,
+            flag: fixed.flag,
             properties: self.cached.raw_properties.text(self.header)?,
-            reconsume_times: same.reconsume_times,
-            unit_mode: same.unit_mode,
-            max_reconsume_times: same.max_reconsume_times,
-            batch: same.batch,
-            broker_name: same.broker_name.as_deref().map(Cow::Borrowed),
+            reconsume_times: fixed.reconsume_times,
+            unit_mode: fixed.unit_mode,
+            max_reconsume_times: fixed.max_reconsume_times,
+            batch: fixed.batch,
+            broker_name: fixed.broker_name.as_deref().map(Cow::Borrowed),
             cache_hit: Some(self),
         })
     }
 
-    /// Appends the properties with their escapes resolved; returns the number of their layout.
+    /// Appends the unescaped properties, and returns their layout id.
     pub(super) fn append_properties(self, out: &mut Vec<u8>) -> NonZeroU32 {
         let start = out.len();
         out.extend_from_slice(&self.cached.unescaped_properties);
-        for (value, at) in &self.cached.variable_properties {
-            let value = &self.header[value.range()];
-            out[start + at..start + at + value.len()].copy_from_slice(value);
+        for (span, offset) in &self.cached.variable_properties {
+            let value = &self.header[span.range()];
+            out[start + offset..start + offset + value.len()].copy_from_slice(value);
         }
         self.cached.layout_id
     }
 }
 
-/// Whether these bytes mean themselves in a JSON text and separate nothing.
+/// Whether these bytes are ASCII that needs no escaping in JSON, which also excludes the separators
+/// of properties.
 fn is_plain(bytes: &[u8]) -> bool {
-    let odd = |byte: u8| !(b' '..0x80).contains(&byte) || byte == b'"' || byte == b'\\';
-    !bytes.iter().fold(false, |found, &byte| found | odd(byte))
+    let is_special = |byte: u8| !(b' '..0x80).contains(&byte) || byte == b'"' || byte == b'\\';
+    !bytes
+        .iter()
+        .fold(false, |has_special, &byte| has_special | is_special(byte))
 }
 
-/// A number that is written in digits alone.
-fn digits(header: &[u8], place: HeaderTextSpan) -> Option<i64> {
-    let text = &header[place.range()];
-    text.first()
-        .is_some_and(u8::is_ascii_digit)
-        .then(|| parse_int(text))?
-        .filter(|_| text.iter().all(u8::is_ascii_digit))
+/// Parses the value at `span`, if it consists only of digits.
+fn digits(header: &[u8], span: HeaderTextSpan) -> Option<i64> {
+    let text = &header[span.range()];
+    if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    parse_int(text)
 }
 
-/// The whole values of [`CHANGING_PROPERTIES`] that hold no escapes: where they are in the header,
-/// and where in the text.
+/// Finds the values of [`CHANGING_PROPERTIES`] that contain no escapes. `raw` is the span of the
+/// properties in `header`, and `text` their unescaped form.
+///
+/// Returns each value's span in the header and its offset in `text`.
 fn changing_values(
     header: &[u8],
     raw: HeaderTextSpan,
     text: &[u8],
 ) -> Vec<(HeaderTextSpan, usize)> {
-    let place = raw.range();
+    let raw_range = raw.range();
     let mut values = Vec::new();
-    let mut begin = place.start;
-    while begin < place.end {
-        let escape = header[begin..place.end].iter().position(|b| *b == b'\\');
-        let end = escape.map_or(place.end, |at| begin + at);
-        // As many bytes of the text as the raw text in front stands for.
-        let mut before = Vec::new();
-        EscapedHeaderText::new(&header[place.start..begin], true).append_to(&mut before);
-        let value = &header[begin..end];
-        let after = text.get(before.len() + value.len());
-        if text.starts_with(&before)
-            && text[before.len()..].starts_with(value)
-            && after.is_none_or(|byte| *byte == PROPERTY_SEPARATOR)
-            && is_plain(value)
-            && ends_with_changing_name(&before)
-        {
-            values.push((HeaderTextSpan::plain(begin, end), before.len()));
+
+    // The separators are escaped in JSON, so a plain value is a whole run between two escapes.
+    let mut run_start = raw_range.start;
+    while run_start < raw_range.end {
+        let next_escape = header[run_start..raw_range.end]
+            .iter()
+            .position(|byte| *byte == b'\\');
+        let run_end = next_escape.map_or(raw_range.end, |distance| run_start + distance);
+        let run = &header[run_start..run_end];
+
+        // Unescape everything before the run, to find the run's offset in `text`.
+        let mut prefix = Vec::new();
+        EscapedHeaderText::new(&header[raw_range.start..run_start], true).append_to(&mut prefix);
+        let offset = prefix.len();
+
+        let is_in_text = text.starts_with(&prefix) && text[offset..].starts_with(run);
+        let ends_value = text
+            .get(offset + run.len())
+            .is_none_or(|byte| *byte == PROPERTY_SEPARATOR);
+        if is_in_text && ends_value && is_plain(run) && ends_with_changing_name(&prefix) {
+            values.push((HeaderTextSpan::plain(run_start, run_end), offset));
         }
-        // A backslash, the kind of the escape, and the digits of `\u`.
-        begin = end
-            + if header.get(end + 1) == Some(&b'u') {
-                6
-            } else {
-                2
-            };
+
+        // Skip the escape: a backslash and one character, and four more digits after `\u`.
+        let is_unicode_escape = header.get(run_end + 1) == Some(&b'u');
+        run_start = run_end + if is_unicode_escape { 6 } else { 2 };
     }
     values
 }
 
+/// Whether `text` ends with the whole name of one of the [`CHANGING_PROPERTIES`] and the separator
+/// that precedes its value.
 fn ends_with_changing_name(text: &[u8]) -> bool {
     let name = text
         .strip_suffix(&[NAME_VALUE_SEPARATOR])

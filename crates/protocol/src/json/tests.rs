@@ -131,7 +131,8 @@ fn told<T: DeserializeOwned + Serialize>(text: &str) -> Result<Value, String> {
     Ok(serde_json::to_value(body).unwrap())
 }
 
-/// Checks the result of parsing. `wanted` has the members that differ from an empty body.
+/// Checks the result of parsing `text`. `wanted` has the JSON members that differ from those of an
+/// empty body.
 #[track_caller]
 fn reads<T: DeserializeOwned + Serialize>(text: &str, wanted: Value) {
     let mut whole = told::<T>("{}").unwrap();

@@ -11,7 +11,7 @@
 //! | list | a single value; nulls in a list are left out |
 //! | field | its name in another letter case, with `_` or `-` in it, or with `is` before it |
 //!
-//! Empty text counts as a missing value, unless the type is text.
+//! An empty string is treated as a missing value, unless the field's type is text.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -25,42 +25,42 @@ use crate::ext::parse_int;
 
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    let blanks = IgnoredJsonNodeSet::default();
-    let read = T::deserialize(CoercingJsonDeserializer {
+    // The first pass records the values that the target types treat as missing.
+    let missing_values = MissingValues::default();
+    let deserializer = CoercingJsonDeserializer {
         value,
-        ignored_values: &blanks,
-    })?;
-    if blanks.0.borrow().is_empty() {
-        return Ok(read);
+        missing_values: &missing_values,
+    };
+    let first_result = T::deserialize(deserializer)?;
+    if missing_values.0.borrow().is_empty() {
+        return Ok(first_result);
     }
-    if blanks.has(value) {
+
+    if missing_values.contains(value) {
         // The whole document is empty. A damaged file must not be read as an empty table.
         return Err(Error::custom("there is no value"));
     }
-    // During the first pass, the types showed which texts count as missing values. In the second
-    // pass these are left out, so that their fields get their defaults.
-    T::deserialize(CoercingJsonDeserializer {
-        value,
-        ignored_values: &blanks,
-    })
+
+    // The second pass skips the missing values, so that their fields get their defaults.
+    T::deserialize(deserializer)
 }
 
-/// Values that count as missing, found in the first pass. They are identified by their addresses.
+/// The JSON values that the first pass found to be blank, identified by their addresses.
 #[derive(Default)]
-struct IgnoredJsonNodeSet(RefCell<HashSet<*const Value>>);
+struct MissingValues(RefCell<HashSet<*const Value>>);
 
-impl IgnoredJsonNodeSet {
-    fn add(&self, value: &Value) {
+impl MissingValues {
+    fn insert(&self, value: &Value) {
         self.0.borrow_mut().insert(std::ptr::from_ref(value));
     }
 
-    fn has(&self, value: &Value) -> bool {
-        let blanks = self.0.borrow();
-        !blanks.is_empty() && blanks.contains(&std::ptr::from_ref(value))
+    fn contains(&self, value: &Value) -> bool {
+        let addresses = self.0.borrow();
+        !addresses.is_empty() && addresses.contains(&std::ptr::from_ref(value))
     }
 }
 
-/// Whether the text counts as a missing value where a number, a boolean or a list is expected.
+/// Whether `text` is treated as a missing value where a number, a boolean or a list is expected.
 fn is_blank(text: &str) -> bool {
     text.is_empty() || text.eq_ignore_ascii_case("null")
 }
@@ -74,24 +74,27 @@ fn parse_integer(text: &str) -> Option<Number> {
         .map(Number::from)
 }
 
-fn boolean(text: &str) -> Option<bool> {
-    let is = |names: [&str; 4]| names.iter().any(|name| text.eq_ignore_ascii_case(name));
-    match () {
-        () if is(["true", "t", "y", "1"]) => Some(true),
-        () if is(["false", "f", "n", "0"]) => Some(false),
-        () => None,
+fn parse_boolean(text: &str) -> Option<bool> {
+    let is_any_of = |names: [&str; 4]| names.iter().any(|name| text.eq_ignore_ascii_case(name));
+    if is_any_of(["true", "t", "y", "1"]) {
+        Some(true)
+    } else if is_any_of(["false", "f", "n", "0"]) {
+        Some(false)
+    } else {
+        None
     }
 }
 
-/// Whether the key `written` belongs to the field `name`, by the rules of fastjson's `smartMatch`.
-fn matches_field(written: &str, name: &str) -> bool {
+/// Whether the key `key` belongs to the field `name`, by the rules of fastjson's `smartMatch`.
+fn matches_field(key: &str, name: &str) -> bool {
     fn letters(text: &str) -> impl Iterator<Item = u8> {
         text.bytes()
             .filter(|byte| !matches!(byte, b'_' | b'-'))
             .map(|byte| byte.to_ascii_lowercase())
     }
-    letters(written).eq(letters(name))
-        || written
+
+    letters(key).eq(letters(name))
+        || key
             .strip_prefix("is")
             .is_some_and(|rest| letters(rest).eq(letters(name)))
 }
@@ -99,38 +102,43 @@ fn matches_field(written: &str, name: &str) -> bool {
 #[derive(Clone, Copy)]
 struct CoercingJsonDeserializer<'a> {
     value: &'a Value,
-    ignored_values: &'a IgnoredJsonNodeSet,
+    missing_values: &'a MissingValues,
 }
 
 impl<'a> CoercingJsonDeserializer<'a> {
-    fn of(self, value: &'a Value) -> Self {
+    fn with_value(self, value: &'a Value) -> Self {
         Self { value, ..self }
     }
 
-    fn type_error(self, wanted: &str) -> Error {
-        const SHOWN: usize = 40;
+    fn type_error(self, expected: &str) -> Error {
+        const MAX_EXCERPT_CHARS: usize = 40;
         let text = self.value.to_string();
-        let shown: String = text.chars().take(SHOWN).collect();
-        let more = if shown.len() < text.len() { "…" } else { "" };
-        Error::custom(format_args!("{shown}{more} is not {wanted}"))
+        let excerpt: String = text.chars().take(MAX_EXCERPT_CHARS).collect();
+        let ellipsis = if excerpt.len() < text.len() {
+            "…"
+        } else {
+            ""
+        };
+        Error::custom(format_args!("{excerpt}{ellipsis} is not {expected}"))
     }
 
-    /// Whether this text counts as a missing value. If so, it is noted for the second pass.
-    fn blank(self) -> bool {
-        let blank = matches!(self.value, Value::String(text) if is_blank(text));
-        if blank {
-            self.ignored_values.add(self.value);
+    /// Returns whether the value is a blank string, and if so records it as missing for the second
+    /// pass.
+    fn record_if_blank(self) -> bool {
+        let is_missing = matches!(self.value, Value::String(text) if is_blank(text));
+        if is_missing {
+            self.missing_values.insert(self.value);
         }
-        blank
+        is_missing
     }
 
-    fn visit_whole<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn visit_integer<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = match self.value {
-            _ if self.blank() => Some(0.into()),
+            _ if self.record_if_blank() => Some(0.into()),
             Value::Number(number) if number.is_f64() => parse_integer(&number.to_string()),
             Value::Number(number) => Some(number.clone()),
             Value::String(text) => parse_integer(text),
-            Value::Bool(yes) => Some(i64::from(*yes).into()),
+            Value::Bool(flag) => Some(i64::from(*flag).into()),
             _ => None,
         };
         visit_number(
@@ -139,9 +147,9 @@ impl<'a> CoercingJsonDeserializer<'a> {
         )
     }
 
-    fn visit_fraction<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn visit_float<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = match self.value {
-            _ if self.blank() => Some(0.0),
+            _ if self.record_if_blank() => Some(0.0),
             Value::Number(number) => number.as_f64(),
             Value::String(text) => text.trim().parse().ok(),
             _ => None,
@@ -149,37 +157,43 @@ impl<'a> CoercingJsonDeserializer<'a> {
         visitor.visit_f64(number.ok_or_else(|| self.type_error("a number"))?)
     }
 
-    /// The object; `None` for an empty list, which PHP and Lua write for an empty object, and for
-    /// empty text.
+    /// Returns the value as an object. Returns `None` for a blank string and for an empty array,
+    /// which PHP and Lua write for an empty object.
     fn object(self) -> Result<Option<&'a Map<String, Value>>, Error> {
         match self.value {
             Value::Object(object) => Ok(Some(object)),
-            Value::Array(none) if none.is_empty() => Ok(None),
-            _ if self.blank() => Ok(None),
+            Value::Array(items) if items.is_empty() => Ok(None),
+            _ if self.record_if_blank() => Ok(None),
             _ => Err(self.type_error("an object")),
         }
     }
 
-    /// The members of an object with the names of `fields`. An exact name has priority over a
+    /// Returns the members of the object that match `fields`. An exact name has priority over a
     /// similar one.
     fn members(self, fields: &'static [&'static str]) -> Result<JsonObjectAccess<'a>, Error> {
         let Some(object) = self.object()? else {
-            self.ignored_values.add(self.value);
+            self.missing_values.insert(self.value);
             return Ok(JsonObjectAccess::new(self, Vec::new()));
         };
+
         let mut members: Vec<(&str, &Value)> = fields
             .iter()
             .filter_map(|field| Some((*field, object.get(*field)?)))
             .collect();
+
+        // Match the remaining keys by similarity.
         if members.len() < object.len() {
-            for (written, value) in object {
-                if let Some(field) = fields.iter().find(|field| matches_field(written, field))
-                    && members.iter().all(|(taken, _)| taken != field)
+            for (key, value) in object {
+                if let Some(field) = fields.iter().find(|field| matches_field(key, field))
+                    && members
+                        .iter()
+                        .all(|(matched_field, _)| matched_field != field)
                 {
                     members.push((field, value));
                 }
             }
         }
+
         Ok(JsonObjectAccess::new(self, members))
     }
 }
@@ -206,7 +220,7 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.value {
             Value::Null => visitor.visit_unit(),
-            Value::Bool(yes) => visitor.visit_bool(*yes),
+            Value::Bool(flag) => visitor.visit_bool(*flag),
             Value::Number(number) => visit_number(number, visitor),
             Value::String(text) => visitor.visit_str(text),
             Value::Array(items) => visitor.visit_seq(JsonArrayAccess {
@@ -218,18 +232,18 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
         }
     }
 
-    numbers! { visit_whole: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 }
-    numbers! { visit_fraction: deserialize_f32 deserialize_f64 }
+    numbers! { visit_integer: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 }
+    numbers! { visit_float: deserialize_f32 deserialize_f64 }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let yes = match self.value {
-            _ if self.blank() => Some(false),
-            Value::Bool(yes) => Some(*yes),
+        let boolean = match self.value {
+            _ if self.record_if_blank() => Some(false),
+            Value::Bool(flag) => Some(*flag),
             Value::Number(number) => Some(number.as_f64() == Some(1.0)),
-            Value::String(text) => boolean(text),
+            Value::String(text) => parse_boolean(text),
             _ => None,
         };
-        visitor.visit_bool(yes.ok_or_else(|| self.type_error("a boolean"))?)
+        visitor.visit_bool(boolean.ok_or_else(|| self.type_error("a boolean"))?)
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -260,7 +274,7 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let items = match self.value {
-            _ if self.blank() => &[],
+            _ if self.record_if_blank() => &[],
             Value::Array(items) => items.as_slice(),
             single => std::slice::from_ref(single),
         };
@@ -298,8 +312,8 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
     ) -> Result<V::Value, Error> {
         let ordinal = |number: &Number| usize::try_from(number.as_i64()?).ok();
         let variant = match self.value {
-            _ if self.blank() => variants.first().copied(),
-            Value::Number(number) => ordinal(number).and_then(|at| variants.get(at).copied()),
+            _ if self.record_if_blank() => variants.first().copied(),
+            Value::Number(number) => ordinal(number).and_then(|index| variants.get(index).copied()),
             Value::String(text) => variants
                 .iter()
                 .find(|variant| variant.eq_ignore_ascii_case(text))
@@ -308,6 +322,7 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
             // An enum whose variants contain values.
             other => return other.clone().deserialize_enum(name, variants, visitor),
         };
+
         match (variant, self.value) {
             (Some(variant), _) => visitor.visit_enum(variant.into_deserializer()),
             // The type may have a variant for unknown names.
@@ -324,7 +339,7 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
 struct JsonArrayAccess<'a> {
     parent: CoercingJsonDeserializer<'a>,
     items: std::slice::Iter<'a, Value>,
-    /// Whether nulls are kept. They are if any type of value is accepted.
+    /// Whether null items are kept, which is the case when the target accepts any type of value.
     keeps_nulls: bool,
 }
 
@@ -335,11 +350,11 @@ impl<'de> de::SeqAccess<'de> for JsonArrayAccess<'_> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, Error> {
-        let nulls = self.keeps_nulls;
-        let blanks = self.parent.ignored_values;
+        let keeps_nulls = self.keeps_nulls;
+        let missing_values = self.parent.missing_values;
         self.items
-            .find(|item| (nulls || !item.is_null()) && !blanks.has(item))
-            .map(|item| seed.deserialize(self.parent.of(item)))
+            .find(|item| (keeps_nulls || !item.is_null()) && !missing_values.contains(item))
+            .map(|item| seed.deserialize(self.parent.with_value(item)))
             .transpose()
     }
 }
@@ -367,8 +382,10 @@ impl<'de> de::MapAccess<'de> for JsonObjectAccess<'_> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, Error> {
-        let blanks = self.parent.ignored_values;
-        self.current = self.members.find(|(_, value)| !blanks.has(value));
+        let missing_values = self.parent.missing_values;
+        self.current = self
+            .members
+            .find(|(_, value)| !missing_values.contains(value));
         self.current
             .map(|(key, _)| seed.deserialize(JsonKeyDeserializer(key)))
             .transpose()
@@ -379,7 +396,7 @@ impl<'de> de::MapAccess<'de> for JsonObjectAccess<'_> {
             .current
             .take()
             .ok_or_else(|| Error::custom("a value without a key"))?;
-        seed.deserialize(self.parent.of(value))
+        seed.deserialize(self.parent.with_value(value))
             .map_err(|error| Error::custom(format_args!("{key}: {error}")))
     }
 }
@@ -388,7 +405,7 @@ impl<'de> de::MapAccess<'de> for JsonObjectAccess<'_> {
 struct JsonKeyDeserializer<'a>(&'a str);
 
 impl JsonKeyDeserializer<'_> {
-    fn visit_whole<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn visit_integer<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = parse_integer(self.0).ok_or_else(|| {
             Error::custom(format_args!("the key {:?} is not a whole number", self.0))
         })?;
@@ -403,7 +420,7 @@ impl<'de> de::Deserializer<'de> for JsonKeyDeserializer<'_> {
         visitor.visit_str(self.0)
     }
 
-    numbers! { visit_whole: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 }
+    numbers! { visit_integer: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_some(self)

@@ -10,9 +10,10 @@ use crate::ext::{ExtFields, parse_bool};
 use crate::message::{BatchMessage, batch_messages, push_batch_message};
 use crate::{json, lite, request_code as code};
 
-/// Clients set it together with [`NAMESPACE_FIELD`].
+/// The ext field that clients set together with [`NAMESPACE_FIELD`].
 const NAMESPACED_FIELD: &str = "nsd";
-/// The keys that name the consumer group to which the topics beside and below them belong.
+/// The keys that name a consumer group. Topics in the same object, or nested in it, belong to that
+/// group.
 const CONSUMER_GROUP_KEYS: [&str; 3] = ["consumerGroup", "group", "groupName"];
 
 /// Requests whose JSON body names topics or groups.
@@ -33,10 +34,10 @@ const JSON_REQUESTS: [i32; 14] = [
     code::DELETE_SUBSCRIPTION_GROUP_LIST,
 ];
 
-/// The full name of an ext field or of a key in a body.
-fn full_key(request: i32, key: &str) -> &str {
+/// Expands an abbreviated ext field or body key to its full name.
+fn full_key(request_code: i32, key: &str) -> &str {
     let is_short_send = matches!(
-        request,
+        request_code,
         code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2
     );
     match key {
@@ -45,8 +46,8 @@ fn full_key(request: i32, key: &str) -> &str {
         "c" if is_short_send => "defaultTopic",
         "i" if is_short_send => "properties",
         "m" if is_short_send => "batch",
-        "c" if request == code::BATCH_ACK_MESSAGE => "consumerGroup",
-        "t" if request == code::BATCH_ACK_MESSAGE => "topic",
+        "c" if request_code == code::BATCH_ACK_MESSAGE => "consumerGroup",
+        "t" if request_code == code::BATCH_ACK_MESSAGE => "topic",
         _ => key,
     }
 }
@@ -67,13 +68,13 @@ fn kind_of(key: &str) -> Option<NameKind> {
 }
 
 impl Namespace {
-    /// Qualifies the names in the ext fields of the request with this code, and removes the fields
-    /// of the namespace, so that the request can be forwarded. Returns the new body, if the body of
-    /// such a request has names.
+    /// Qualifies the names in the ext fields of a request, and removes the namespace fields so that
+    /// the request can be forwarded. Returns the qualified body if the body of this kind of request
+    /// contains names.
     ///
     /// # Errors
     ///
-    /// If such a body is malformed, or the request has too many names.
+    /// If a body that contains names is malformed, or the request has too many names.
     pub fn qualify_request(
         &self,
         request: i32,
@@ -82,30 +83,32 @@ impl Namespace {
     ) -> Result<Option<Vec<u8>>, NamespaceError> {
         fields.remove(NAMESPACE_FIELD);
         fields.remove(NAMESPACED_FIELD);
+
         let mut qualifier = RequestQualifier {
             namespace: self,
             request,
             name_count: 0,
         };
-        qualifier.fields(fields)?;
+        qualifier.qualify_fields(fields)?;
+
         let is_batch_flag = |(key, value): (&String, &String)| {
             full_key(request, key) == "batch" && parse_bool(value.as_bytes())
         };
         if body.is_empty() {
             Ok(None)
         } else if JSON_REQUESTS.contains(&request) {
-            let mut value = json::parse(body).map_err(unreadable)?;
-            qualifier.json(&mut value, None, None)?;
+            let mut value = json::parse(body).map_err(body_error)?;
+            qualifier.qualify_json(&mut value, None, None)?;
             Ok(Some(json::to_string(&value).into_bytes()))
         } else if request == code::SEND_BATCH_MESSAGE || fields.iter().any(is_batch_flag) {
-            qualifier.batch(body).map(Some)
+            qualifier.qualify_batch(body).map(Some)
         } else {
             Ok(None)
         }
     }
 }
 
-fn unreadable(error: impl std::fmt::Display) -> NamespaceError {
+fn body_error(error: impl std::fmt::Display) -> NamespaceError {
     NamespaceError::Body(error.to_string())
 }
 
@@ -116,7 +119,7 @@ struct RequestQualifier<'a> {
 }
 
 impl RequestQualifier<'_> {
-    fn name(
+    fn qualify_name(
         &mut self,
         kind: NameKind,
         name: &str,
@@ -126,6 +129,7 @@ impl RequestQualifier<'_> {
         if self.name_count > MAX_NAMES_PER_REQUEST {
             return Err(NamespaceError::TooManyNames);
         }
+
         let is_reply = matches!(
             self.request,
             code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2
@@ -138,16 +142,18 @@ impl RequestQualifier<'_> {
         })
     }
 
-    fn fields(&mut self, fields: &mut ExtFields) -> Result<(), NamespaceError> {
+    fn qualify_fields(&mut self, fields: &mut ExtFields) -> Result<(), NamespaceError> {
         let group = CONSUMER_GROUP_KEYS
             .iter()
             .find_map(|key| fields.get(*key).cloned());
+
         for (key, value) in fields {
             let key = full_key(self.request, key);
             if key == "properties" {
-                *value = String::from_utf8_lossy(&self.properties(value.as_bytes())?).into_owned();
+                *value = String::from_utf8_lossy(&self.qualify_properties(value.as_bytes())?)
+                    .into_owned();
             } else if let Some(kind) = kind_of(key) {
-                let mut qualify = |name: &str| self.name(kind, name, group.as_deref());
+                let mut qualify = |name: &str| self.qualify_name(kind, name, group.as_deref());
                 let mut qualify_list = |separator: &str| {
                     let names = value.split(separator).map(&mut qualify);
                     Ok(names.collect::<Result<Vec<_>, _>>()?.join(separator))
@@ -162,29 +168,31 @@ impl RequestQualifier<'_> {
         Ok(())
     }
 
-    fn properties(&mut self, properties: &[u8]) -> Result<Vec<u8>, NamespaceError> {
+    fn qualify_properties(&mut self, properties: &[u8]) -> Result<Vec<u8>, NamespaceError> {
         let mut out = Vec::with_capacity(properties.len());
         rename_in_properties(properties, &mut out, |kind, name| {
-            self.name(kind, name, None)
+            self.qualify_name(kind, name, None)
         })?;
         Ok(out)
     }
 
-    fn batch(&mut self, body: &[u8]) -> Result<Vec<u8>, NamespaceError> {
+    fn qualify_batch(&mut self, body: &[u8]) -> Result<Vec<u8>, NamespaceError> {
         let mut out = Vec::with_capacity(body.len());
         for message in batch_messages(body) {
-            let message = message.map_err(unreadable)?;
+            let message = message.map_err(body_error)?;
             let qualified = BatchMessage {
-                properties: &self.properties(message.properties)?,
+                properties: &self.qualify_properties(message.properties)?,
                 ..message
             };
-            push_batch_message(&mut out, &qualified).map_err(unreadable)?;
+            push_batch_message(&mut out, &qualified).map_err(body_error)?;
         }
         Ok(out)
     }
 
-    /// `kind` is what the key of this value says that it names. The parser has limited the depth.
-    fn json(
+    /// Qualifies the names in a JSON value recursively. `kind` is the kind of name that the value's
+    /// key implies, and `group` is the consumer group of the enclosing objects. The parser has
+    /// already limited the depth.
+    fn qualify_json(
         &mut self,
         value: &mut Value,
         kind: Option<NameKind>,
@@ -192,20 +200,20 @@ impl RequestQualifier<'_> {
     ) -> Result<(), NamespaceError> {
         let request = self.request;
         match (value, kind) {
-            (Value::String(name), Some(kind)) => *name = self.name(kind, name, group)?,
+            (Value::String(name), Some(kind)) => *name = self.qualify_name(kind, name, group)?,
             (Value::Array(items), _) => {
                 for item in items {
-                    self.json(item, kind, group)?;
+                    self.qualify_json(item, kind, group)?;
                 }
             }
             (Value::Object(members), _) => {
-                let own_group = members
+                let object_group = members
                     .iter()
                     .find(|(key, _)| CONSUMER_GROUP_KEYS.contains(&full_key(request, key)))
                     .and_then(|(_, name)| name.as_str().map(str::to_owned));
                 for (key, member) in members {
-                    let kind = kind_of(full_key(request, key));
-                    self.json(member, kind, own_group.as_deref().or(group))?;
+                    let member_kind = kind_of(full_key(request, key));
+                    self.qualify_json(member, member_kind, object_group.as_deref().or(group))?;
                 }
             }
             _ => {}

@@ -1,6 +1,7 @@
-//! Removes the namespace from what a remoting client gets. Java's client compares these names with
-//! its own: the retry topic of a pulled message, the producer group of a transaction, the queues of
-//! a lock or an assignment, the topic of a message that was found by key.
+//! Removes the namespace from the responses and requests that are sent to a remoting client. The
+//! Java client compares these names with its own unqualified names: the retry topic of a pulled
+//! message, the producer group of a transaction, the queues of a lock or an assignment, and the
+//! topic of a message that was found by key.
 
 use std::convert::Infallible;
 
@@ -8,7 +9,7 @@ use super::{Namespace, is_shared_topic, rename_in_properties};
 use crate::message::{MAGIC_V1, MessageRecordView, property};
 use crate::{RemotingCommand, request_code as code, response_code};
 
-/// Requests whose response has records.
+/// The requests whose response body contains message records.
 const RECORD_RESPONSES: [i32; 7] = [
     code::PULL_MESSAGE,
     code::LITE_PULL_MESSAGE,
@@ -43,8 +44,8 @@ const JSON_RESPONSES: [i32; 19] = [
 ];
 
 impl Namespace {
-    /// The response to a request with this code, for a client in this namespace. A message of
-    /// another namespace is not found by its id.
+    /// Removes the namespace from the response to a request with the code `request`. A lookup by
+    /// message id fails if the message belongs to another namespace.
     #[must_use]
     pub fn strip_response(&self, request: i32, response: RemotingCommand) -> RemotingCommand {
         if request == code::VIEW_MESSAGE_BY_ID
@@ -54,6 +55,7 @@ impl Namespace {
             let remark = format!("the message is not in the namespace {}", self.as_str());
             return RemotingCommand::error(response_code::SYSTEM_ERROR, remark);
         }
+
         let body = if RECORD_RESPONSES.contains(&request) {
             self.strip_records(&response.body)
         } else if JSON_RESPONSES.contains(&request) {
@@ -64,24 +66,27 @@ impl Namespace {
         response.with_body(body)
     }
 
-    /// Delayed messages and half messages wait in system topics.
+    /// Whether a client in this namespace may see the record. Delayed messages and half messages
+    /// wait in shared system topics, so their real topic decides.
     fn may_see(&self, record: &MessageRecordView<'_>) -> bool {
-        let stored_in = record.topic_str();
-        let real_topic = record.property(property::REAL_TOPIC);
-        let topic = match real_topic.filter(|_| is_shared_topic(&stored_in)) {
-            Some(topic) => String::from_utf8_lossy(topic),
-            None => stored_in,
+        let stored_topic = record.topic_str();
+        let topic = match record.property(property::REAL_TOPIC) {
+            Some(real_topic) if is_shared_topic(&stored_topic) => {
+                String::from_utf8_lossy(real_topic)
+            }
+            _ => stored_topic,
         };
-        is_shared_topic(&topic) || self.split_own(&topic).is_some()
+        is_shared_topic(&topic) || self.split_at_namespace(&topic).is_some()
     }
 
-    /// Prepares a request of the broker for a client in this namespace.
+    /// Removes the namespace from a request that the broker sends to a client.
     pub fn strip_request(&self, request: &mut RemotingCommand) {
         for key in ["topic", "group", "consumerGroup", "producerGroup"] {
             if let Some(name) = request.ext_fields.get_mut(key) {
                 *name = self.strip(name).into_owned();
             }
         }
+
         match request.code {
             code::CHECK_TRANSACTION_STATE | code::CONSUME_MESSAGE_DIRECTLY => {
                 request.body = self.strip_records(&request.body).into();
@@ -93,37 +98,47 @@ impl Namespace {
         }
     }
 
-    /// These records with the client's names in their topics and properties. No record grows, and
-    /// each keeps the stored checksum of its body. Bytes that are no record do not change.
+    /// Returns a copy of `records` with the namespace removed from their topics and properties. No
+    /// record grows, and each keeps the stored checksum of its body. Trailing bytes that are not a
+    /// valid record are copied unchanged.
     pub fn strip_records(&self, records: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(records.len());
         let mut rest = records;
         while let Ok(record) = MessageRecordView::parse(rest) {
+            // Copy everything up to the topic length unchanged.
             let start = out.len();
             let topic_len_bytes = if record.magic == MAGIC_V1 { 1 } else { 2 };
-            let tail = topic_len_bytes + record.topic.len() + 2 + record.properties.len();
-            out.extend_from_slice(&rest[..record.size - tail]);
+            let tail_len = topic_len_bytes + record.topic.len() + 2 + record.properties.len();
+            out.extend_from_slice(&rest[..record.size - tail_len]);
+
             let stripped = std::str::from_utf8(record.topic).map(|topic| self.strip(topic));
             let topic = stripped.as_deref().map_or(record.topic, str::as_bytes);
             out.extend_from_slice(&(topic.len() as u16).to_be_bytes()[2 - topic_len_bytes..]);
             out.extend_from_slice(topic);
+
+            // Write the properties after a placeholder for their length.
             out.extend_from_slice(&[0; 2]);
-            let properties_at = out.len();
+            let properties_start = out.len();
             let Ok(()) = rename_in_properties(record.properties, &mut out, |_, name| {
                 Ok::<_, Infallible>(self.strip(name).into_owned())
             });
+
+            // Fill in the lengths, which are known only now.
             let size = out.len() - start;
-            let properties_len = out.len() - properties_at;
-            out[properties_at - 2..properties_at]
+            let properties_len = out.len() - properties_start;
+            out[properties_start - 2..properties_start]
                 .copy_from_slice(&(properties_len as u16).to_be_bytes());
             out[start..start + 4].copy_from_slice(&(size as u32).to_be_bytes());
+
             rest = &rest[record.size..];
         }
+
         out.extend_from_slice(rest);
         out
     }
 
-    /// Works on the text, so that queues as keys keep the form in which the client reads them.
+    /// Removes the namespace from the strings in a JSON body. It edits the text without parsing it,
+    /// so that map keys that are queues keep the form that the client expects.
     fn strip_json(&self, text: &[u8]) -> Vec<u8> {
         let text = String::from_utf8_lossy(text);
         let parts: Vec<_> = text.split('"').map(|part| self.strip(part)).collect();

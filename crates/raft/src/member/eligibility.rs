@@ -1,5 +1,5 @@
-//! Whether a member may lead now. It must not while its log is full, while its disk hangs, or when
-//! it is about to stop.
+//! Decides whether a member may lead now. A member must not lead while its log is full, while its
+//! disk is stalled, or when it is about to stop.
 
 use std::time::Duration;
 
@@ -8,20 +8,20 @@ use crate::entry::{HardStateStore, RaftEntryLog};
 
 /// A log must have had room for this many ticks before its member may lead again: 2 s.
 const FREE_SPACE_TICKS: u64 = 100;
-/// A member whose log is full waits this many ticks beyond its election time-out, so that a member
-/// with room is elected if there is one: 3 s. If the logs of all members are too full to take
-/// sends, one of them leads all the same, so that consumers can read. A member that could not
-/// persist its whole log does not campaign.
+/// A member whose log is full waits this many ticks (3 s) beyond its election timeout, so that a
+/// member with room is elected if there is one. If all logs are too full to accept messages, one
+/// member still becomes the leader, so that consumers can read. A member that could not persist its
+/// whole log does not campaign.
 const DISK_FULL_DELAY_TICKS: usize = 150;
 
-/// After this time without progress a disk counts as hanging: 3 s by default. A slow disk finishes
-/// one round of writes sooner.
+/// Returns the time without progress after which a disk is considered stalled: 3 s by default. A
+/// disk that is merely slow finishes a round of writes sooner.
 pub fn stall_timeout(election_timeout: Duration) -> Duration {
     election_timeout * 3 / 2
 }
 
-/// Why a member must not lead now, whatever its log holds. It reports this to the others with every
-/// message.
+/// Why a member must not lead now, whatever its log holds. Every message tells the other members
+/// whether the sender is ineligible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaderIneligibility {
     /// The member is about to stop. This reason does not go away.
@@ -36,20 +36,20 @@ pub enum LeaderIneligibility {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Prepares the stop of this member: it does not lead from now on, and transfers the leadership
-    /// if it has it.
+    /// Prepares this member to stop. It becomes ineligible to lead, and transfers the leadership if
+    /// it is the leader.
     pub fn retire(&mut self) -> Result<(), RaftMemberError> {
         self.is_stopping = true;
-        self.note_fitness();
+        self.track_eligibility();
         self.follow_up()
     }
 
     /// Reports whether the log has room. The caller does this with every tick.
-    pub fn set_has_space(&mut self, room: bool) {
-        if !room {
+    pub fn set_has_space(&mut self, has_room: bool) {
+        if !has_room {
             self.log_full_until_tick = self.ticks_since_start + FREE_SPACE_TICKS;
         }
-        self.note_fitness();
+        self.track_eligibility();
     }
 
     /// Why this member must not lead now.
@@ -59,7 +59,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         } else if self.ticks_since_start < self.log_full_until_tick {
             Some(LeaderIneligibility::NoRoom)
         } else if self.ticks_since_start
-            >= self.last_persisted_index_and_tick.1 + ticks_in(stall_timeout(self.election_timeout))
+            >= self.last_persist_progress_tick + ticks_in(stall_timeout(self.election_timeout))
         {
             Some(LeaderIneligibility::Stalled)
         } else {
@@ -67,23 +67,27 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Whether another voter could take over, as far as this member knows.
+    /// Whether the voter `id` could take over the leadership, as far as this member knows.
     pub(super) fn may_lead(&self, id: u64) -> bool {
-        self.active(id)
+        self.is_active(id)
             && !self.recovering_peers.contains(&id)
             && !self.peers_ineligible_to_lead.contains(&id)
     }
 
-    pub(super) fn watch_progress(&mut self) {
-        let persisted = self.log().persisted();
-        let last = self.log().last_index();
-        if persisted >= last || persisted != self.last_persisted_index_and_tick.0 {
-            self.last_persisted_index_and_tick = (persisted, self.ticks_since_start);
+    /// Records whether the disk has made progress, so that a stall can be detected.
+    pub(super) fn track_persistence(&mut self) {
+        let persisted_index = self.log().persisted();
+        let last_index = self.log().last_index();
+        if persisted_index >= last_index || persisted_index != self.last_persisted_index {
+            self.last_persisted_index = persisted_index;
+            self.last_persist_progress_tick = self.ticks_since_start;
         }
-        self.note_fitness();
+        self.track_eligibility();
     }
 
-    fn note_fitness(&mut self) {
+    /// Records when this member becomes ineligible to lead, which makes a leadership transfer due
+    /// at once, and when it becomes eligible again.
+    fn track_eligibility(&mut self) {
         match (self.ineligibility(), self.ineligible_to_lead_since_tick) {
             (Some(_), None) => {
                 self.ineligible_to_lead_since_tick = Some(self.ticks_since_start);
@@ -94,39 +98,44 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Whether this member does not campaign although its election time-out has passed.
-    pub(super) fn is_held_back(&self) -> bool {
+    /// Whether this member must not campaign even if its election timeout has expired.
+    pub(super) fn must_not_campaign(&self) -> bool {
         let raft = &self.raw_node.raft;
         // A member campaigns only when its whole log is persisted.
-        raft.raft_log.persisted < raft.raft_log.last_index()
-            || match self.ineligibility() {
-                None => false,
-                Some(LeaderIneligibility::NoRoom) => {
-                    raft.election_elapsed + 1
-                        < self.random_election_timeout_ticks + DISK_FULL_DELAY_TICKS
-                }
-                Some(LeaderIneligibility::Retired | LeaderIneligibility::Stalled) => true,
+        if raft.raft_log.persisted < raft.raft_log.last_index() {
+            return true;
+        }
+
+        match self.ineligibility() {
+            None => false,
+            Some(LeaderIneligibility::NoRoom) => {
+                raft.election_elapsed + 1
+                    < self.random_election_timeout_ticks + DISK_FULL_DELAY_TICKS
             }
+            Some(LeaderIneligibility::Retired | LeaderIneligibility::Stalled) => true,
+        }
     }
 
-    /// Lets a leader step down that must not lead and could not transfer the leadership within an
-    /// election time-out, if enough other members can elect one of themselves.
+    /// Steps down if this leader is ineligible and has failed to transfer the leadership for an
+    /// election timeout, provided that enough other members can elect a new leader.
     pub(super) fn step_down_if_ineligible(&mut self) -> Result<(), RaftMemberError> {
-        let Some((_, since)) = self
-            .leader_term_and_first_index
-            .zip(self.ineligible_to_lead_since_tick)
+        let (Some(_), Some(ineligible_since_tick)) =
+            (self.leadership, self.ineligible_to_lead_since_tick)
         else {
             return Ok(());
         };
+
         let voters = &self.conf().voters;
-        let able = voters
+        let eligible_count = voters
             .iter()
-            .filter(|&&id| id != self.id && self.may_lead(id));
-        if able.count() < raft::majority(voters.len())
-            || self.ticks_since_start < since + self.election_ticks()
-        {
+            .filter(|&&id| id != self.id && self.may_lead(id))
+            .count();
+        let can_others_elect = eligible_count >= raft::majority(voters.len());
+        let is_overdue = self.ticks_since_start >= ineligible_since_tick + self.election_ticks();
+        if !can_others_elect || !is_overdue {
             return Ok(());
         }
+
         let term = self.raw_node.raft.term;
         self.raw_node.raft.become_follower(term, raft::INVALID_ID);
         self.advance(None)

@@ -18,7 +18,7 @@ pub(super) struct ReceivedRaftEntries<'a> {
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Takes the frames that the send path appended, and proposes them.
     pub fn propose_pending(&mut self) -> Result<(), RaftMemberError> {
-        if self.leader_term_and_first_index.is_none() {
+        if self.leadership.is_none() {
             return Ok(());
         }
         self.propose_frames()?;
@@ -29,36 +29,27 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// library holds no more than that.
     pub(super) fn propose_frames(&mut self) -> Result<(), RaftMemberError> {
         let mut frames = std::mem::take(&mut self.sequenced_entries_buffer);
-        self.proposal_sequencer.take(&mut frames);
+        self.gate.take(&mut frames);
+
         let mut rest = &frames[..];
         while let Some(first) = rest.first() {
-            let mut bytes = 0;
-            let fit = rest
-                .iter()
-                .take(MAX_ENTRIES)
-                .take_while(|d| {
-                    bytes += u64::from(d.frame_len);
-                    bytes <= APPEND_BYTES
-                })
-                .count()
-                .max(1);
-            let (piece, behind) = rest.split_at(fit);
-            let leads = self
-                .leader_term_and_first_index
-                .is_some_and(|(term, _)| term == first.term);
+            let (batch, later_frames) = rest.split_at(batch_len(rest));
             let mut proposal = Message::default();
             proposal.set_msg_type(MessageType::MsgPropose);
             proposal.from = self.id;
-            proposal.set_entries(piece.iter().map(to_entry).collect::<Vec<_>>().into());
-            if !leads
-                || self.raw_node.raft.raft_log.last_index() + 1 != first.index
-                || self.raw_node.raft.step(proposal).is_err()
-            {
-                // The library refused. These frames and all frames behind them never become
-                // entries.
-                self.proposal_sequencer.close(RaftProposalRejection::Paused);
+            proposal.set_entries(batch.iter().map(to_entry).collect::<Vec<_>>().into());
+
+            let leads_term = self
+                .leadership
+                .is_some_and(|leadership| leadership.term == first.term);
+            let is_accepted = leads_term
+                && self.raw_node.raft.raft_log.last_index() + 1 == first.index
+                && self.raw_node.raft.step(proposal).is_ok();
+            if !is_accepted {
+                // Neither this batch nor any later frame can become an entry.
+                self.gate.close(RaftProposalRejection::Paused);
                 self.drop_frames(rest)?;
-                if self.leader_term_and_first_index.is_some()
+                if self.leadership.is_some()
                     && self.has_enabled_proposals
                     && self.leader_transfer.is_none()
                 {
@@ -66,123 +57,174 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 }
                 break;
             }
-            self.entries_being_proposed.extend(piece);
+
+            self.entries_being_proposed.extend(batch);
             self.advance(None)?;
-            rest = behind;
+            rest = later_frames;
         }
+
         frames.clear();
         self.sequenced_entries_buffer = frames;
         Ok(())
     }
 
-    /// Cuts frames that got an index and will not become entries off the log. The gate is closed.
+    /// Truncates frames that have an index but will not become entries: `frames`, and all frames
+    /// that still wait in the gate. The gate must be closed.
     pub(super) fn drop_frames(
         &mut self,
-        first: &[RaftEntryDescriptor],
+        frames: &[RaftEntryDescriptor],
     ) -> Result<(), RaftMemberError> {
-        let mut behind = Vec::new();
-        self.proposal_sequencer.take(&mut behind);
+        let mut waiting_frames = Vec::new();
+        self.gate.take(&mut waiting_frames);
+
+        // The log truncates only entries, so it has to adopt the frames first.
         let log = &mut self.raw_node.mut_store().log;
-        let mut from = None;
-        for frame in first.iter().chain(&behind) {
+        let mut first_dropped = None;
+        for frame in frames.iter().chain(&waiting_frames) {
             if frame.index == log.last_index() + 1 {
                 log.adopt(frame)?;
-                from.get_or_insert(*frame);
+                first_dropped.get_or_insert(*frame);
             }
         }
-        if let Some(from) = from {
-            log.truncate_from(from.index)?;
-            self.report_truncation(from.phy_offset);
+
+        if let Some(first_dropped) = first_dropped {
+            log.truncate_from(first_dropped.index)?;
+            self.report_truncation(first_dropped.phy_offset);
         }
         Ok(())
     }
 
     pub(super) fn report_truncation(&mut self, position: u64) {
-        let cut = self
+        let lowest_position = self
             .pending_actions
             .truncated_phy_offset
             .unwrap_or(u64::MAX)
             .min(position);
-        self.pending_actions.truncated_phy_offset = Some(cut);
+        self.pending_actions.truncated_phy_offset = Some(lowest_position);
     }
 
-    /// Writes new entries. On the leader their frames are in the log already; on a follower they
-    /// came with the message.
-    pub(super) fn write(
+    /// Writes new entries, replacing any that the log has from `first_index` on. On the leader their
+    /// frames are already in the log; on a follower they are in `received`.
+    pub(super) fn write_entries(
         &mut self,
-        first: u64,
+        first_index: u64,
         entries: &[Entry],
-        staged: Option<ReceivedRaftEntries<'_>>,
+        received: Option<ReceivedRaftEntries<'_>>,
     ) -> Result<(), RaftMemberError> {
-        let store = self.raw_node.mut_store();
-        if first <= store.log.last_index() {
-            let cut = store.log.entry(first);
-            let cut = cut.ok_or(RaftMemberError::State("a replaced entry cannot be read"))?;
-            store.log.truncate_from(first)?;
-            store.unapplied_conf_change_indices.split_off(&first);
-            for record in &mut self.unpersisted_ready_and_last_index {
-                record.1 = record.1.min(first - 1);
-            }
-            self.acks_awaiting_persist.retain(|m| m.index < first);
-            self.report_truncation(cut.phy_offset);
+        if first_index <= self.log().last_index() {
+            self.truncate_replaced_entries(first_index)?;
         }
-        let store = self.raw_node.mut_store();
-        if self.leader_term_and_first_index.is_some() {
-            for entry in entries {
-                let own = |log: &mut L, kind, payload: &[u8]| {
-                    log.append_own(entry.index, entry.term, kind, payload)
-                };
-                match self.entries_being_proposed.pop_front() {
-                    Some(frame) if frame.index == entry.index && frame.term == entry.term => {
-                        store.log.adopt(&frame)?;
-                    }
-                    Some(_) => {
-                        return Err(RaftMemberError::State("an entry is not the frame it was"));
-                    }
-                    None => match self.pending_change.take() {
-                        Some(change) if entry.get_entry_type() == EntryType::EntryConfChange => {
-                            own(&mut store.log, RaftEntryKind::Change, &change.encode())?;
-                            store.unapplied_conf_change_indices.insert(entry.index);
-                        }
-                        _ => {
-                            own(&mut store.log, RaftEntryKind::Empty, &[])?;
-                        }
-                    },
-                }
-            }
-            return Ok(());
+        if self.leadership.is_some() {
+            return self.write_as_leader(entries);
         }
-        let staged = staged.ok_or(RaftMemberError::State("entries came from nowhere"))?;
-        let mut rest = staged.frames;
-        for d in staged.entries {
-            let (frame, behind) = rest.split_at(d.frame_len as usize);
-            rest = behind;
-            if d.index < first {
+
+        let received = received.ok_or(RaftMemberError::State(
+            "raft accepted entries that were not received",
+        ))?;
+        let store = self.raw_node.mut_store();
+        let mut rest = received.frames;
+        for descriptor in received.entries {
+            let (frame, later_frames) = rest.split_at(descriptor.frame_len as usize);
+            rest = later_frames;
+            if descriptor.index < first_index {
                 continue;
             }
-            store.log.append(d, frame)?;
-            if d.kind == RaftEntryKind::Change {
-                store.unapplied_conf_change_indices.insert(d.index);
+            store.log.append(descriptor, frame)?;
+            if descriptor.kind == RaftEntryKind::Change {
+                store.unapplied_conf_change_indices.insert(descriptor.index);
             }
         }
+
         debug_assert_eq!(
-            entries.last().map(|e| e.index),
+            entries.last().map(|entry| entry.index),
             Some(store.log.last_index())
         );
         Ok(())
     }
+
+    /// Truncates the log from `first_index` on, and forgets everything that refers to the removed
+    /// entries.
+    fn truncate_replaced_entries(&mut self, first_index: u64) -> Result<(), RaftMemberError> {
+        let store = self.raw_node.mut_store();
+        let first_replaced = store
+            .log
+            .entry(first_index)
+            .ok_or(RaftMemberError::State("a replaced entry cannot be read"))?;
+        store.log.truncate_from(first_index)?;
+
+        store.unapplied_conf_change_indices.split_off(&first_index);
+        for ready in &mut self.unpersisted_readies {
+            ready.last_index = ready.last_index.min(first_index - 1);
+        }
+        self.acks_awaiting_persist
+            .retain(|ack| ack.index < first_index);
+        self.report_truncation(first_replaced.phy_offset);
+        Ok(())
+    }
+
+    /// Adopts the proposed frame of each entry, or appends a frame for an entry that Raft itself has
+    /// created.
+    #[inline]
+    fn write_as_leader(&mut self, entries: &[Entry]) -> Result<(), RaftMemberError> {
+        let store = self.raw_node.mut_store();
+        for entry in entries {
+            if let Some(frame) = self.entries_being_proposed.pop_front() {
+                if frame.index != entry.index || frame.term != entry.term {
+                    return Err(RaftMemberError::State(
+                        "an entry does not match the frame that was proposed for it",
+                    ));
+                }
+                store.log.adopt(&frame)?;
+                continue;
+            }
+
+            // An entry without a proposed frame is a membership change or an empty entry.
+            match self.pending_change.take() {
+                Some(change) if entry.get_entry_type() == EntryType::EntryConfChange => {
+                    store.log.append_own(
+                        entry.index,
+                        entry.term,
+                        RaftEntryKind::Change,
+                        &change.encode(),
+                    )?;
+                    store.unapplied_conf_change_indices.insert(entry.index);
+                }
+                _ => {
+                    store
+                        .log
+                        .append_own(entry.index, entry.term, RaftEntryKind::Empty, &[])?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns how many of the leading `frames` fit into one message, but at least one.
+#[inline]
+fn batch_len(frames: &[RaftEntryDescriptor]) -> usize {
+    let mut bytes = 0;
+    frames
+        .iter()
+        .take(MAX_ENTRIES)
+        .take_while(|frame| {
+            bytes += u64::from(frame.frame_len);
+            bytes <= APPEND_BYTES
+        })
+        .count()
+        .max(1)
 }
 
 /// Where the committed part of the log ends; `None` if its last entry cannot be read.
 pub(super) fn watermark(log: &impl RaftEntryLog, committed: u64) -> Option<RaftCommitWatermark> {
-    let at_base = || {
+    let base_offset_if_compacted = || {
         let base = log.base();
         (committed <= base.index).then_some(base.phy_offset)
     };
-    let end_phy_offset = at_base()
-        .or_else(|| log.entry(committed).map(|d| d.end()))
+    let end_phy_offset = base_offset_if_compacted()
+        .or_else(|| log.entry(committed).map(|entry| entry.end()))
         // Retention may have just deleted the entry.
-        .or_else(at_base)?;
+        .or_else(base_offset_if_compacted)?;
     Some(RaftCommitWatermark {
         index: committed,
         end_phy_offset,

@@ -18,28 +18,30 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &mut self,
         change: RaftMembershipChange,
     ) -> Result<Result<u64, RaftAdminRequestError>, RaftMemberError> {
-        if let Err(refused) = self.allowed(&change) {
-            return Ok(Err(refused));
+        if let Err(error) = self.check_change(&change) {
+            return Ok(Err(error));
         }
-        // Frames that have an index come before the change. The gate opens again behind it.
-        self.proposal_sequencer.close(RaftProposalRejection::Paused);
+
+        // Frames that already have an index precede the change. The gate reopens after the change
+        // is written.
+        self.gate.close(RaftProposalRejection::Paused);
         self.propose_frames()?;
-        if self.leader_term_and_first_index.is_none() {
+        if self.leadership.is_none() {
             return Ok(Err(RaftAdminRequestError::NotLeader));
         }
+
         let index = self.raw_node.raft.raft_log.last_index() + 1;
-        let mut proposal = ConfChange::default();
-        proposal.set_node_id(change.id());
-        proposal.set_change_type(change_type(&change));
+        let proposal = to_conf_change(&change);
         self.pending_change = Some(change);
-        let proposed = self.raw_node.propose_conf_change(Vec::new(), proposal);
+        let proposal_result = self.raw_node.propose_conf_change(Vec::new(), proposal);
         self.advance(None)?;
         self.pending_change = None;
-        if self.leader_term_and_first_index.is_some() && self.has_enabled_proposals {
+
+        if self.leadership.is_some() && self.has_enabled_proposals {
             self.open_gate();
         }
         self.follow_up()?;
-        Ok(proposed
+        Ok(proposal_result
             .map(|()| index)
             .map_err(|_| RaftAdminRequestError::Busy))
     }
@@ -57,31 +59,36 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .map_or(&NOBODY, |(_, conf)| conf)
     }
 
-    fn allowed(&self, change: &RaftMembershipChange) -> Result<(), RaftAdminRequestError> {
-        if self.leader_term_and_first_index.is_none() || !self.has_enabled_proposals {
+    /// Checks whether this member may propose `change` now.
+    fn check_change(&self, change: &RaftMembershipChange) -> Result<(), RaftAdminRequestError> {
+        if self.leadership.is_none() || !self.has_enabled_proposals {
             return Err(RaftAdminRequestError::NotLeader);
         }
         let raft = &self.raw_node.raft;
         if self.leader_transfer.is_some() || raft.has_pending_conf() {
             return Err(RaftAdminRequestError::Busy);
         }
+
         let conf = self.conf();
         let id = change.id();
-        let next = conf.after(change);
+        let next_conf = conf.after(change);
         match change {
             RaftMembershipChange::AddLearner { address, .. } => {
-                let room = next.voters.len() + next.learners.len() <= MAX_MEMBERS;
-                if conf.contains(id) || id == 0 || !room || address.len() > MAX_ADDRESS {
+                let has_room = next_conf.voters.len() + next_conf.learners.len() <= MAX_MEMBERS;
+                if conf.contains(id) || id == 0 || !has_room || address.len() > MAX_ADDRESS {
                     return Err(RaftAdminRequestError::Member(id));
                 }
             }
             RaftMembershipChange::Promote { .. } => {
-                let Some(progress) = raft.prs().get(id).filter(|_| conf.learners.contains(&id))
-                else {
-                    return Err(RaftAdminRequestError::Member(id));
+                let progress = match raft.prs().get(id) {
+                    Some(progress) if conf.learners.contains(&id) => progress,
+                    _ => return Err(RaftAdminRequestError::Member(id)),
                 };
+
                 let lag = raft.raft_log.last_index().saturating_sub(progress.matched);
-                if lag > MAX_LAG_ENTRIES || !self.active(id) || self.recovering_peers.contains(&id)
+                if lag > MAX_LAG_ENTRIES
+                    || !self.is_active(id)
+                    || self.recovering_peers.contains(&id)
                 {
                     return Err(RaftAdminRequestError::Lagging { id, lag });
                 }
@@ -90,15 +97,16 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 if !conf.contains(id) || id == self.id {
                     return Err(RaftAdminRequestError::Member(id));
                 }
-                let active = next
+
+                let active = next_conf
                     .voters
                     .iter()
-                    .filter(|&&v| v == self.id || self.active(v))
+                    .filter(|&&voter| voter == self.id || self.is_active(voter))
                     .count();
-                if active < raft::majority(next.voters.len()) {
+                if active < raft::majority(next_conf.voters.len()) {
                     return Err(RaftAdminRequestError::Quorum {
                         active,
-                        voters: next.voters.len(),
+                        voters: next_conf.voters.len(),
                     });
                 }
             }
@@ -108,55 +116,25 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Applies committed entries that are persisted here: their membership changes are in force
     /// from now on.
-    pub(super) fn apply(&mut self, committed: &[Entry]) -> Result<(), RaftMemberError> {
-        let Some(last) = committed.last() else {
+    pub(super) fn apply(&mut self, committed_entries: &[Entry]) -> Result<(), RaftMemberError> {
+        let Some(last) = committed_entries.last() else {
             return Ok(());
         };
-        for entry in committed {
-            let known = self
-                .raw_node
-                .store()
-                .hard_state
+
+        for entry in committed_entries {
+            let conf_index = self
+                .hard_state()
                 .conf()
-                .map_or(0, |(from, _)| *from);
-            if entry.get_entry_type() != EntryType::EntryConfChange || entry.index <= known {
-                continue;
+                .map_or(0, |(start_index, _)| *start_index);
+            if entry.get_entry_type() == EntryType::EntryConfChange && entry.index > conf_index {
+                self.apply_change(entry.index)?;
             }
-            let log = self.log();
-            let payload = match log.entry(entry.index) {
-                Some(d) => log.payload(&d)?,
-                None => {
-                    return Err(RaftMemberError::State(
-                        "a change of the membership cannot be read",
-                    ));
-                }
-            };
-            let change = RaftMembershipChange::decode(&payload)
-                .ok_or(RaftMemberError::State("a change of the membership is none"))?;
-            let mut applied = ConfChange::default();
-            applied.set_node_id(change.id());
-            applied.set_change_type(change_type(&change));
-            self.raw_node.apply_conf_change(&applied)?;
-            let next = self.conf().after(&change);
-            let store = self.raw_node.mut_store();
-            store.unapplied_conf_change_indices.remove(&entry.index);
-            store
-                .hard_state
-                .memberships_by_start_index
-                .push((entry.index, next.clone()));
-            store.hard_state.commit = store.hard_state.commit.max(entry.index);
-            if matches!(change, RaftMembershipChange::Remove { .. }) {
-                self.rejoined_incarnation_by_peer.remove(&change.id());
-                self.catch_up_target_by_empty_peer.remove(&change.id());
-                self.recovering_peers.remove(&change.id());
-            }
-            self.pending_actions.new_membership = Some(next);
-            self.save()?;
         }
         self.raw_node.advance_apply_to(last.index);
-        if self.leader_term_and_first_index.is_some() && !self.conf().contains(self.id) {
-            // An earlier leader proposed the removal of this one. The library would let it keep the
-            // leadership without accepting proposals.
+
+        if self.leadership.is_some() && !self.conf().contains(self.id) {
+            // An earlier leader has proposed the removal of this member. The library would let it
+            // keep the leadership without accepting proposals.
             if let Some(to) = self.successor() {
                 self.raw_node.raft.send_timeout_now(to);
             }
@@ -165,12 +143,47 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
         Ok(())
     }
+
+    /// Puts the membership change at `index` into force, and saves it in the hard state.
+    fn apply_change(&mut self, index: u64) -> Result<(), RaftMemberError> {
+        let log = self.log();
+        let descriptor = log.entry(index).ok_or(RaftMemberError::State(
+            "a change of the membership cannot be read",
+        ))?;
+        let payload = log.payload(&descriptor)?;
+        let change = RaftMembershipChange::decode(&payload).ok_or(RaftMemberError::State(
+            "a membership change in the log is malformed",
+        ))?;
+        self.raw_node.apply_conf_change(&to_conf_change(&change))?;
+
+        let membership = self.conf().after(&change);
+        let store = self.raw_node.mut_store();
+        store.unapplied_conf_change_indices.remove(&index);
+        store
+            .hard_state
+            .memberships_by_start_index
+            .push((index, membership.clone()));
+        store.hard_state.commit = store.hard_state.commit.max(index);
+
+        if let RaftMembershipChange::Remove { id } = change {
+            self.rejoined_incarnation_by_peer.remove(&id);
+            self.catch_up_target_by_empty_peer.remove(&id);
+            self.recovering_peers.remove(&id);
+        }
+
+        self.pending_actions.new_membership = Some(membership);
+        self.save()
+    }
 }
 
-fn change_type(change: &RaftMembershipChange) -> ConfChangeType {
-    match change {
+/// Converts a membership change to the library's type.
+fn to_conf_change(change: &RaftMembershipChange) -> ConfChange {
+    let mut conf_change = ConfChange::default();
+    conf_change.set_node_id(change.id());
+    conf_change.set_change_type(match change {
         RaftMembershipChange::AddLearner { .. } => ConfChangeType::AddLearnerNode,
         RaftMembershipChange::Promote { .. } => ConfChangeType::AddNode,
         RaftMembershipChange::Remove { .. } => ConfChangeType::RemoveNode,
-    }
+    });
+    conf_change
 }

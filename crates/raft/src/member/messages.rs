@@ -14,149 +14,190 @@ use crate::message::{MAX_ENTRIES, RaftPeerMessage, RaftPeerMessageType, RaftSnap
 use crate::storage::{to_conf_state, to_entry};
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Whether the library may see the message. It panics on messages that no correct member sends.
-    pub(super) fn admit(&mut self, m: &mut RaftPeerMessage, frames: &[u8]) -> bool {
-        if m.to != self.id || m.from == self.id || m.frames_len() != frames.len() as u64 {
+    /// Validates an incoming message, records its sender's state, and returns whether the library
+    /// may process it. The library panics on messages that no correct member sends.
+    pub(super) fn admit(&mut self, message: &mut RaftPeerMessage, frames: &[u8]) -> bool {
+        if message.to != self.id
+            || message.from == self.id
+            || message.frames_len() != frames.len() as u64
+        {
             return false;
         }
-        // The message is from an earlier session of the sender, whose log may have been longer.
-        let known = self.incarnation_by_peer.get(&m.from).copied().unwrap_or(0);
-        if m.from_incarnation < known {
+
+        // Drop messages from an earlier session of the sender, whose log may have been longer.
+        let known_incarnation = self
+            .incarnation_by_peer
+            .get(&message.from)
+            .copied()
+            .unwrap_or(0);
+        if message.from_incarnation < known_incarnation {
             return false;
         }
-        if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || known > 0 {
-            self.incarnation_by_peer.insert(m.from, m.from_incarnation);
+        if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || known_incarnation > 0 {
+            self.incarnation_by_peer
+                .insert(message.from, message.from_incarnation);
         }
-        if self.conf().contains(m.from) {
-            self.last_heard_tick_by_peer
-                .insert(m.from, self.ticks_since_start);
-        }
-        if m.is_sender_recovering && self.conf().contains(m.from) {
-            self.recovering_peers.insert(m.from);
-        } else {
-            self.recovering_peers.remove(&m.from);
-        }
-        if m.is_sender_ineligible_to_lead && self.conf().contains(m.from) {
-            self.peers_ineligible_to_lead.insert(m.from);
-        } else {
-            self.peers_ineligible_to_lead.remove(&m.from);
-        }
-        // Followers learn the commit index with the next entries or the next heartbeat, which
-        // halves the number of messages. Members that may not acknowledge take it from entries
-        // only.
-        self.raw_node
-            .skip_bcast_commit(self.recovering_peers.is_empty());
+        self.record_sender_state(message);
+
         let raft = &self.raw_node.raft;
         let log = &raft.raft_log;
-        let last = log.last_index();
-        let committed = log.committed;
-        match m.kind {
+        let last_index = log.last_index();
+        let commit_index = log.committed;
+        match message.kind {
             RaftPeerMessageType::Append => {
-                if !self.knows_log_start || m.log_term > m.term {
+                if !self.knows_log_start || message.log_term > message.term {
                     return false;
                 }
-                // A leader has every entry that is committed here, so the terms of its log are not
-                // lower there.
-                if m.index >= committed && m.log_term < log.term(committed).unwrap_or(0) {
+                // A leader has every entry that this member has committed, so from the commit index
+                // on, its terms cannot be lower than the committed term.
+                if message.index >= commit_index
+                    && message.log_term < log.term(commit_index).unwrap_or(0)
+                {
                     return false;
                 }
+
                 let mut rest = frames;
-                let whole = m.entries.iter().all(|e| {
-                    let (frame, behind) = rest.split_at(e.frame_len as usize);
-                    rest = behind;
-                    self.log().verify(e, frame)
+                let are_frames_valid = message.entries.iter().all(|entry| {
+                    let (frame, later_frames) = rest.split_at(entry.frame_len as usize);
+                    rest = later_frames;
+                    self.log().verify(entry, frame)
                 });
-                whole && (frames.is_empty() || self.log_mut().has_room(frames.len() as u64))
+                are_frames_valid
+                    && (frames.is_empty() || self.log_mut().has_room(frames.len() as u64))
             }
             RaftPeerMessageType::Heartbeat => {
                 // A member that may have lost its tail must not apply the leader's commit index to
                 // its own log.
-                if !self.sound() || m.commit > last {
-                    m.commit = 0;
+                if !self.is_recovered() || message.commit > last_index {
+                    message.commit = 0;
                 }
                 true
             }
-            RaftPeerMessageType::AppendResponse => m.index <= last && m.reject_hint <= last,
-            RaftPeerMessageType::Snapshot => m.snapshot.as_ref().is_some_and(|s| {
-                !s.membership.voters.is_empty()
-                    && s.compaction_point.term <= m.term
-                    && (s.compaction_point.index == 0) == (s.compaction_point.term == 0)
+            RaftPeerMessageType::AppendResponse => {
+                message.index <= last_index && message.reject_hint <= last_index
+            }
+            RaftPeerMessageType::Snapshot => message.snapshot.as_ref().is_some_and(|snapshot| {
+                !snapshot.membership.voters.is_empty()
+                    && snapshot.compaction_point.term <= message.term
+                    && (snapshot.compaction_point.index == 0)
+                        == (snapshot.compaction_point.term == 0)
             }),
             RaftPeerMessageType::TimeoutNow => {
-                m.from == raft.leader_id
-                    && m.term == raft.term
-                    && log.persisted == last
-                    && self.sound()
+                message.from == raft.leader_id
+                    && message.term == raft.term
+                    && log.persisted == last_index
+                    && self.is_recovered()
                     && self.ineligibility().is_none()
             }
             // A member that has forgotten its votes grants one only to a request that was sent in
             // this session. An older request may be older than a vote that it has forgotten.
             RaftPeerMessageType::Vote
-                if self.standing() == RaftMemberDataLossState::Empty
-                    && m.to_incarnation != self.session() =>
+                if self.data_loss_state() == RaftMemberDataLossState::Empty
+                    && message.to_incarnation != self.incarnation() =>
             {
                 false
             }
             RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote => {
-                m.commit_term <= m.term && m.log_term <= m.term
+                message.commit_term <= message.term && message.log_term <= message.term
             }
             _ => true,
         }
     }
 
-    /// Whether a leader lacks an entry that is committed here. No correct group has such a leader.
-    /// The library would not notice, and tell the leader that the logs are equal up to there.
+    /// Records that the sender of `message` is active, and whether it is recovering or ineligible to
+    /// lead.
+    #[inline]
+    fn record_sender_state(&mut self, message: &RaftPeerMessage) {
+        let sender = message.from;
+        let is_member = self.conf().contains(sender);
+        if is_member {
+            self.last_heard_tick_by_peer
+                .insert(sender, self.ticks_since_start);
+        }
+
+        if message.is_sender_recovering && is_member {
+            self.recovering_peers.insert(sender);
+        } else {
+            self.recovering_peers.remove(&sender);
+        }
+        if message.is_sender_ineligible_to_lead && is_member {
+            self.peers_ineligible_to_lead.insert(sender);
+        } else {
+            self.peers_ineligible_to_lead.remove(&sender);
+        }
+
+        // Followers normally learn the commit index with the next entries or the next heartbeat,
+        // which halves the number of messages. Recovering members ignore the commit index of
+        // heartbeats, so it is broadcast while there are any.
+        self.raw_node
+            .skip_bcast_commit(self.recovering_peers.is_empty());
+    }
+
+    /// Whether the sender of an append lacks an entry that this member has committed. No correct
+    /// group has such a leader. The library would not notice, and would tell the leader that the
+    /// logs match up to the commit index.
     ///
     /// # Errors
     ///
     /// If the term of the entry before the new ones cannot be read.
-    pub(super) fn contradicts(&self, m: &RaftPeerMessage) -> io::Result<bool> {
+    pub(super) fn leader_lacks_committed_entry(
+        &self,
+        append: &RaftPeerMessage,
+    ) -> io::Result<bool> {
         let raft = &self.raw_node.raft;
         let store = self.raw_node.store();
-        if m.term < raft.term {
+        if append.term < raft.term {
             return Ok(false);
         }
-        let differs = store.term(m.index).is_ok_and(|term| term != m.log_term);
+        let has_other_term = store
+            .term(append.index)
+            .is_ok_and(|term| term != append.log_term);
         store.take_read_error()?;
-        Ok(differs && m.index <= raft.raft_log.committed)
+        Ok(has_other_term && append.index <= raft.raft_log.committed)
     }
 
-    /// Sends a message of the library as one of ours. Entries become descriptors, which say where
-    /// their frames lie.
-    pub(super) fn send_raft_message(&mut self, mut m: Message) {
-        let Some(kind) = to_kind(m.get_msg_type()) else {
+    /// Converts a message of the library to a [`RaftPeerMessage`] and queues it. Entries become
+    /// descriptors, which say where their frames are.
+    pub(super) fn send_raft_message(&mut self, mut raft_message: Message) {
+        let Some(kind) = to_kind(raft_message.get_msg_type()) else {
             return;
         };
-        let mut ours = RaftPeerMessage::new(kind, self.id, m.to);
-        ours.term = m.term;
-        ours.log_term = m.log_term;
-        ours.index = m.index;
-        ours.commit = m.commit;
-        ours.commit_term = m.commit_term;
-        ours.reject = m.reject;
-        ours.reject_hint = m.reject_hint;
-        ours.context = m.context.to_vec();
+
+        let mut message = RaftPeerMessage::new(kind, self.id, raft_message.to);
+        message.term = raft_message.term;
+        message.log_term = raft_message.log_term;
+        message.index = raft_message.index;
+        message.commit = raft_message.commit;
+        message.commit_term = raft_message.commit_term;
+        message.reject = raft_message.reject;
+        message.reject_hint = raft_message.reject_hint;
+        message.context = raft_message.context.to_vec();
+
         match kind {
-            RaftPeerMessageType::Append => return self.send_entries(ours, &m.entries),
+            RaftPeerMessageType::Append => {
+                return self.send_entries(message, &raft_message.entries);
+            }
             RaftPeerMessageType::Snapshot => {
                 let store = self.raw_node.store();
                 let base = store.log.base();
                 let conf = store.hard_state.conf_at(base.index).cloned();
                 // The snapshot is one small message. If it is lost, the next probe shows that.
-                self.raw_node.report_snapshot(m.to, SnapshotStatus::Finish);
-                let Some(membership) =
-                    conf.filter(|_| base.index == m.get_snapshot().get_metadata().index)
-                else {
+                self.raw_node
+                    .report_snapshot(raft_message.to, SnapshotStatus::Finish);
+                if base.index != raft_message.get_snapshot().get_metadata().index {
+                    return;
+                }
+                let Some(membership) = conf else {
                     return;
                 };
-                ours.snapshot = Some(Box::new(RaftSnapshotMetadata {
+                message.snapshot = Some(Box::new(RaftSnapshotMetadata {
                     compaction_point: base,
                     membership,
                 }));
             }
             RaftPeerMessageType::RejoinResponse => {
-                if let Some(entry) = m.take_entries().first() {
-                    ours.context = entry.data.to_vec();
+                if let Some(entry) = raft_message.take_entries().first() {
+                    message.context = entry.data.to_vec();
                 }
             }
             RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote
@@ -164,86 +205,105 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             {
                 return;
             }
-            RaftPeerMessageType::VoteResponse if !m.reject => {
-                self.granted_vote_term_and_candidate = Some((m.term, m.to))
+            RaftPeerMessageType::VoteResponse if !raft_message.reject => {
+                self.granted_vote = Some((raft_message.term, raft_message.to))
             }
             RaftPeerMessageType::Heartbeat => {
-                self.peers_owing_heartbeat_response.insert(m.to);
+                self.peers_owing_heartbeat_response.insert(raft_message.to);
             }
             RaftPeerMessageType::HeartbeatResponse
-                if self.standing() == RaftMemberDataLossState::Empty =>
+                if self.data_loss_state() == RaftMemberDataLossState::Empty =>
             {
-                ours.context.clear()
+                // A member that has forgotten its votes must not confirm reads.
+                message.context.clear()
             }
-            RaftPeerMessageType::AppendResponse if !m.reject => {
-                if !self.sound() {
+            RaftPeerMessageType::AppendResponse if !raft_message.reject => {
+                if !self.is_recovered() {
                     // A member that may have lost entries may acknowledge only entries that are
                     // committed already.
-                    ours.index = ours.index.min(self.raw_node.raft.raft_log.committed);
+                    message.index = message.index.min(self.raw_node.raft.raft_log.committed);
                 }
-                if ours.index > self.log().persisted() {
-                    self.acks_awaiting_persist.push_back(ours);
+                if message.index > self.log().persisted() {
+                    self.acks_awaiting_persist.push_back(message);
                     return;
                 }
             }
             _ => {}
         }
-        self.send(ours);
+
+        self.send(message);
     }
 
     /// Sends the entries of one library message. They may need several messages, each with about
     /// [`APPEND_BYTES`] of frames.
-    fn send_entries(&mut self, head: RaftPeerMessage, entries: &[Entry]) {
-        let mut now = head.clone();
-        let mut bytes = 0;
+    fn send_entries(&mut self, template: RaftPeerMessage, entries: &[Entry]) {
+        let mut message = template.clone();
+        let mut message_bytes = 0;
         for entry in entries {
-            let Some(d) = self
+            let Some(descriptor) = self
                 .log()
                 .entry(entry.index)
-                .filter(|d| d.term == entry.term)
+                .filter(|stored| stored.term == entry.term)
             else {
-                // The entry was cut or compacted in the meantime; the library asks again.
+                // The entry has been truncated or compacted in the meantime. The library will retry.
                 break;
             };
-            bytes += u64::from(d.frame_len);
-            if !now.entries.is_empty() && (bytes > APPEND_BYTES || now.entries.len() == MAX_ENTRIES)
-            {
-                let mut next = head.clone();
-                (next.index, next.log_term) =
-                    (d.index - 1, now.entries.last().map_or(0, |e| e.term));
-                bytes = u64::from(d.frame_len);
-                let full = std::mem::replace(&mut now, next);
-                self.send(full);
+
+            // If the entry does not fit, send the message and continue in a new one.
+            message_bytes += u64::from(descriptor.frame_len);
+            let is_full = message_bytes > APPEND_BYTES || message.entries.len() == MAX_ENTRIES;
+            if is_full && let Some(previous_entry) = message.entries.last() {
+                let mut next_message = template.clone();
+                next_message.index = descriptor.index - 1;
+                next_message.log_term = previous_entry.term;
+                self.send(message);
+                message = next_message;
+                message_bytes = u64::from(descriptor.frame_len);
             }
-            now.entries.push(d);
+            message.entries.push(descriptor);
         }
-        if entries.is_empty() || !now.entries.is_empty() {
-            self.send(now);
+
+        // Send an append without entries only if the library has asked for one.
+        if entries.is_empty() || !message.entries.is_empty() {
+            self.send(message);
         }
     }
 
-    pub(super) fn send(&mut self, mut m: RaftPeerMessage) {
+    /// Adds this member's state to a message, and queues it for the caller to send.
+    pub(super) fn send(&mut self, mut message: RaftPeerMessage) {
         let is_ineligible = self.ineligible_to_lead_since_tick.is_some();
-        let hard = &self.raw_node.store().hard_state;
-        let is_saved = |vote| hard.term > m.term || (hard.term, hard.vote) == (m.term, vote);
-        match m.kind {
+        let hard_state = &self.raw_node.store().hard_state;
+
+        // Votes and acknowledgements must be durable before they are sent.
+        let is_saved = |vote| {
+            hard_state.term > message.term
+                || (hard_state.term, hard_state.vote) == (message.term, vote)
+        };
+        match message.kind {
             RaftPeerMessageType::Vote => debug_assert!(is_saved(self.id)),
-            RaftPeerMessageType::VoteResponse if !m.reject => {
-                debug_assert!(is_saved(m.to));
+            RaftPeerMessageType::VoteResponse if !message.reject => {
+                debug_assert!(is_saved(message.to));
             }
-            RaftPeerMessageType::AppendResponse if !m.reject => {
-                debug_assert!(m.index <= self.log().persisted());
+            RaftPeerMessageType::AppendResponse if !message.reject => {
+                debug_assert!(message.index <= self.log().persisted());
             }
             _ => {}
         }
-        m.from_incarnation = hard.incarnation;
-        m.to_incarnation = self.incarnation_by_peer.get(&m.to).copied().unwrap_or(0);
-        m.is_sender_recovering = hard.data_loss_state != RaftMemberDataLossState::Recovered;
-        m.sender_started_with_empty_disk = hard.data_loss_state == RaftMemberDataLossState::Empty;
-        m.is_sender_ineligible_to_lead = is_ineligible;
-        m.elected_unanimously = self.leader_term_and_first_index.is_some()
+
+        message.from_incarnation = hard_state.incarnation;
+        message.to_incarnation = self
+            .incarnation_by_peer
+            .get(&message.to)
+            .copied()
+            .unwrap_or(0);
+        message.is_sender_recovering =
+            hard_state.data_loss_state != RaftMemberDataLossState::Recovered;
+        message.sender_started_with_empty_disk =
+            hard_state.data_loss_state == RaftMemberDataLossState::Empty;
+        message.is_sender_ineligible_to_lead = is_ineligible;
+        message.elected_unanimously = self.leadership.is_some()
             && self.unanimous_election_term == Some(self.raw_node.raft.term);
-        self.pending_actions.messages.push(m);
+        self.pending_actions.messages.push(message);
     }
 }
 
@@ -264,13 +324,14 @@ fn to_kind(kind: MessageType) -> Option<RaftPeerMessageType> {
     })
 }
 
+/// Converts a received message, with its entries and snapshot, to the library's type.
 pub(super) fn to_raft(
-    m: RaftPeerMessage,
+    message: RaftPeerMessage,
     entries: &[RaftEntryDescriptor],
     snapshot: Option<&RaftSnapshotMetadata>,
 ) -> Message {
-    let mut to = Message::default();
-    to.set_msg_type(match m.kind {
+    let mut raft_message = Message::default();
+    raft_message.set_msg_type(match message.kind {
         RaftPeerMessageType::Append => MessageType::MsgAppend,
         RaftPeerMessageType::AppendResponse => MessageType::MsgAppendResponse,
         RaftPeerMessageType::Vote => MessageType::MsgRequestVote,
@@ -284,30 +345,32 @@ pub(super) fn to_raft(
         RaftPeerMessageType::PreVote => MessageType::MsgRequestPreVote,
         RaftPeerMessageType::PreVoteResponse => MessageType::MsgRequestPreVoteResponse,
     });
-    to.from = m.from;
-    to.to = m.to;
-    to.term = m.term;
-    to.log_term = m.log_term;
-    to.index = m.index;
-    to.commit = m.commit;
-    to.commit_term = m.commit_term;
-    to.reject = m.reject;
-    to.reject_hint = m.reject_hint;
-    to.context = m.context.into();
+
+    raft_message.from = message.from;
+    raft_message.to = message.to;
+    raft_message.term = message.term;
+    raft_message.log_term = message.log_term;
+    raft_message.index = message.index;
+    raft_message.commit = message.commit;
+    raft_message.commit_term = message.commit_term;
+    raft_message.reject = message.reject;
+    raft_message.reject_hint = message.reject_hint;
+    raft_message.context = message.context.into();
+
     if !entries.is_empty() {
-        to.set_entries(entries.iter().map(to_entry).collect::<Vec<_>>().into());
+        raft_message.set_entries(entries.iter().map(to_entry).collect::<Vec<_>>().into());
     }
     if let Some(snapshot) = snapshot {
-        let metadata = to.mut_snapshot().mut_metadata();
+        let metadata = raft_message.mut_snapshot().mut_metadata();
         metadata.index = snapshot.compaction_point.index;
         metadata.term = snapshot.compaction_point.term;
         let mut conf = to_conf_state(&snapshot.membership);
-        if !snapshot.membership.contains(m.to) {
-            // The receiver was added behind the beginning of the log, and will read that entry.
-            // Until then it is a learner.
-            conf.mut_learners().push(m.to);
+        if !snapshot.membership.contains(message.to) {
+            // The receiver was added after the start of the log, and will receive the entry that
+            // adds it. Until then it is a learner.
+            conf.mut_learners().push(message.to);
         }
         metadata.set_conf_state(conf);
     }
-    to
+    raft_message
 }

@@ -1,4 +1,4 @@
-//! The return of a member that lost its votes or the tail of its log, until it may vote and
+//! Recovery of a member that has lost its votes or the tail of its log, until it may vote and
 //! acknowledge again.
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
@@ -22,159 +22,212 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Raises the number of this session. An earlier session, from before the volume was emptied,
-    /// has a higher one because the clock was set back, and members that know it would drop the
-    /// messages of this session.
-    pub(super) fn bump_session(&mut self, session: u64) -> Result<(), RaftMemberError> {
-        self.raw_node.mut_store().hard_state.incarnation = session.saturating_add(1);
+    /// Raises this member's incarnation above `earlier_incarnation`. That number belongs to a
+    /// session from before the volume was emptied, and is higher because the clock was set back.
+    /// Members that know it would drop the messages of the current session.
+    pub(super) fn bump_incarnation(
+        &mut self,
+        earlier_incarnation: u64,
+    ) -> Result<(), RaftMemberError> {
+        self.raw_node.mut_store().hard_state.incarnation = earlier_incarnation.saturating_add(1);
         self.save()
     }
 
+    /// Returns the context that matches a rejoin response to this member and session.
     pub(super) fn rejoin_context(&self) -> Vec<u8> {
         let mut context = self.id.to_be_bytes().to_vec();
-        context.extend_from_slice(&self.session().to_be_bytes());
+        context.extend_from_slice(&self.incarnation().to_be_bytes());
         context
     }
 
-    /// Reports to the leader that this member lost something, and asks for the commit index.
+    /// Tells the leader that this member may have lost entries or votes, and asks for the commit
+    /// index.
     pub(super) fn request_rejoin(&mut self) {
-        let answered = self.knows_log_start
+        let has_response = self.knows_log_start
             && self
-                .recovery_read_index_and_term
+                .recovery_target
                 .is_some_and(|(_, term)| term == self.raw_node.raft.term);
         // The request is not repeated with each heartbeat, because the leader needs a round of
         // heartbeats for its response.
-        if self.sound()
-            || answered
+        if self.is_recovered()
+            || has_response
             || self.ticks_since_start < self.read_index_request_tick + HEARTBEAT_TICKS as u64
         {
             return;
         }
+
         self.read_index_request_tick = self.ticks_since_start;
-        let mut m = RaftPeerMessage::new(
+        let mut request = RaftPeerMessage::new(
             RaftPeerMessageType::Rejoin,
             self.id,
             self.raw_node.raft.leader_id,
         );
-        m.term = self.raw_node.raft.term;
-        m.index = if self.knows_log_start {
+        request.term = self.raw_node.raft.term;
+        request.index = if self.knows_log_start {
             self.log().last_index()
         } else {
             0
         };
-        m.context = self.rejoin_context();
-        self.send(m);
+        request.context = self.rejoin_context();
+        self.send(request);
     }
 
-    /// Answers a follower that lost something: the leader forgets what the follower once
-    /// acknowledged, and sends the commit index.
-    pub(super) fn rejoin(&mut self, m: &RaftPeerMessage) -> Result<(), RaftMemberError> {
-        let from = m.from;
-        if self.leader_term_and_first_index.is_none()
-            || m.term != self.raw_node.raft.term
-            || m.context.is_empty()
+    /// Handles the rejoin request of a follower that may have lost entries or votes. The leader
+    /// forgets what the follower has acknowledged, and responds with the index that the follower
+    /// must reach.
+    pub(super) fn handle_rejoin(
+        &mut self,
+        request: &RaftPeerMessage,
+    ) -> Result<(), RaftMemberError> {
+        let from = request.from;
+        if self.leadership.is_none()
+            || request.term != self.raw_node.raft.term
+            || request.context.is_empty()
         {
             return Ok(());
         }
+
         let raft = &mut self.raw_node.raft;
-        let last = raft.raft_log.last_index();
+        let last_index = raft.raft_log.last_index();
         let Some(progress) = raft.mut_prs().get_mut(from) else {
             return Ok(());
         };
         progress.recent_active = true;
-        // The follower asks again from the beginning, so the message with the beginning of the log
-        // was lost.
-        let lost = m.sender_started_with_empty_disk && m.index == 0 && progress.matched == 0;
-        let base = self.raw_node.store().log.base();
-        if m.sender_started_with_empty_disk && m.index == 0 && base.index == 0 {
-            let hard = &self.raw_node.store().hard_state;
-            if let Some(membership) = hard.conf_at(0).cloned() {
-                let mut place = RaftPeerMessage::new(RaftPeerMessageType::Snapshot, self.id, from);
-                place.term = self.raw_node.raft.term;
-                place.snapshot = Some(Box::new(RaftSnapshotMetadata {
-                    compaction_point: base,
-                    membership,
-                }));
-                self.send(place);
-            }
+
+        let has_empty_log = request.sender_started_with_empty_disk && request.index == 0;
+        // If the follower still asks from the beginning, the message with the start of the log was
+        // lost.
+        let was_log_start_lost = has_empty_log && progress.matched == 0;
+        if has_empty_log {
+            self.send_first_membership(from);
         }
-        if lost || self.rejoined_incarnation_by_peer.get(&from) != Some(&m.from_incarnation) {
+
+        // Reset the follower's progress, normally only once per session.
+        let is_new_session =
+            self.rejoined_incarnation_by_peer.get(&from) != Some(&request.from_incarnation);
+        if was_log_start_lost || is_new_session {
             self.rejoined_incarnation_by_peer
-                .insert(from, m.from_incarnation);
+                .insert(from, request.from_incarnation);
             if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(from) {
                 progress.matched = 0;
                 progress.become_probe();
-                progress.next_idx = m.index.min(last) + 1;
+                progress.next_idx = request.index.min(last_index) + 1;
             }
             self.raw_node.raft.send_append(from);
         }
-        if m.sender_started_with_empty_disk {
-            return self.respond_to_empty_member(m);
+
+        if request.sender_started_with_empty_disk {
+            return self.respond_to_empty_member(request);
         }
-        let mut read = Message::default();
-        read.set_msg_type(MessageType::MsgReadIndex);
-        read.from = from;
-        read.set_entries(
+
+        // The library responds with the commit index once a round of heartbeats has confirmed the
+        // leadership.
+        let mut read_index_request = Message::default();
+        read_index_request.set_msg_type(MessageType::MsgReadIndex);
+        read_index_request.from = from;
+        read_index_request.set_entries(
             vec![Entry {
-                data: m.context.clone().into(),
+                data: request.context.clone().into(),
                 ..Entry::default()
             }]
             .into(),
         );
-        self.step_raft(read)
+        self.step_raft(read_index_request)
     }
 
-    /// Answers a member that has forgotten its votes. The member may not vote until a new entry,
-    /// whose index it gets here, is committed without its help. An earlier vote of the member could
-    /// still count for a candidate of a later term. But after this commit, that candidate cannot
-    /// win: a majority has the entry, and the candidate lacks it.
-    fn respond_to_empty_member(&mut self, m: &RaftPeerMessage) -> Result<(), RaftMemberError> {
+    /// Sends the group's first configuration to a follower with an empty log. If the leader's log has
+    /// been compacted, the library sends a snapshot instead.
+    fn send_first_membership(&mut self, follower: u64) {
+        let base = self.log().base();
+        if base.index == 0
+            && let Some(membership) = self.hard_state().conf_at(0).cloned()
+        {
+            let mut message =
+                RaftPeerMessage::new(RaftPeerMessageType::Snapshot, self.id, follower);
+            message.term = self.raw_node.raft.term;
+            message.snapshot = Some(Box::new(RaftSnapshotMetadata {
+                compaction_point: base,
+                membership,
+            }));
+            self.send(message);
+        }
+    }
+
+    /// Responds to a member that has forgotten its votes, with the index of a new entry. The member
+    /// may not vote until that entry is committed without its help.
+    ///
+    /// An earlier vote of the member could still count for a candidate of a later term. After the
+    /// commit, that candidate cannot win: a majority has the entry, and the candidate lacks it.
+    fn respond_to_empty_member(
+        &mut self,
+        request: &RaftPeerMessage,
+    ) -> Result<(), RaftMemberError> {
         if !self.has_enabled_proposals || self.leader_transfer.is_some() {
             return Ok(());
         }
-        let index = match self.catch_up_target_by_empty_peer.get(&m.from) {
-            Some(&(session, index)) if session == m.from_incarnation => index,
+
+        let index = match self.catch_up_target_by_empty_peer.get(&request.from) {
+            Some(&(incarnation, index)) if incarnation == request.from_incarnation => index,
             _ => {
-                self.proposal_sequencer.close(RaftProposalRejection::Paused);
-                self.propose_frames()?;
-                let index = self.raw_node.raft.raft_log.last_index() + 1;
-                let mut proposal = Message::default();
-                proposal.set_msg_type(MessageType::MsgPropose);
-                proposal.from = self.id;
-                proposal.set_entries(vec![Entry::default()].into());
-                let proposed = self.raw_node.raft.step(proposal);
-                self.advance(None)?;
-                if self.leader_term_and_first_index.is_some() && self.has_enabled_proposals {
-                    self.open_gate();
-                }
-                if proposed.is_err() {
+                let Some(index) = self.propose_empty_entry()? else {
                     return Ok(());
-                }
+                };
                 self.catch_up_target_by_empty_peer
-                    .insert(m.from, (m.from_incarnation, index));
+                    .insert(request.from, (request.from_incarnation, index));
                 index
             }
         };
+
         let mut response =
-            RaftPeerMessage::new(RaftPeerMessageType::RejoinResponse, self.id, m.from);
+            RaftPeerMessage::new(RaftPeerMessageType::RejoinResponse, self.id, request.from);
         response.term = self.raw_node.raft.term;
         response.index = index;
-        response.context = m.context.clone();
+        response.context = request.context.clone();
         self.send(response);
         Ok(())
     }
 
-    /// Gives a member with an empty volume the first configuration of the group.
-    pub(super) fn place(&mut self, m: &RaftPeerMessage) -> Result<(), RaftMemberError> {
-        let Some(snapshot) = m.snapshot.as_ref() else {
+    /// Proposes an empty entry after all frames that already have an index. Returns its index, or
+    /// `None` if the library drops the proposal.
+    fn propose_empty_entry(&mut self) -> Result<Option<u64>, RaftMemberError> {
+        self.gate.close(RaftProposalRejection::Paused);
+        self.propose_frames()?;
+
+        let index = self.raw_node.raft.raft_log.last_index() + 1;
+        let mut proposal = Message::default();
+        proposal.set_msg_type(MessageType::MsgPropose);
+        proposal.from = self.id;
+        proposal.set_entries(vec![Entry::default()].into());
+        let proposal_result = self.raw_node.raft.step(proposal);
+        self.advance(None)?;
+
+        if self.leadership.is_some() && self.has_enabled_proposals {
+            self.open_gate();
+        }
+        Ok(proposal_result.is_ok().then_some(index))
+    }
+
+    /// Adopts the group's first configuration, which the leader sends to a member with an empty
+    /// volume.
+    pub(super) fn adopt_first_membership(
+        &mut self,
+        message: &RaftPeerMessage,
+    ) -> Result<(), RaftMemberError> {
+        let Some(snapshot) = message.snapshot.as_ref() else {
             return Ok(());
         };
         let raft = &self.raw_node.raft;
-        let empty = self.log().last_index() == 0 && raft.raft_log.committed == 0;
-        if self.knows_log_start || !empty || m.term != raft.term || m.from != raft.leader_id {
+        let is_log_empty = self.log().last_index() == 0 && raft.raft_log.committed == 0;
+        if self.knows_log_start
+            || !is_log_empty
+            || message.term != raft.term
+            || message.from != raft.leader_id
+        {
             return Ok(());
         }
-        let now = self.conf().clone();
+
+        // Change the library's configuration to the received one, a member at a time.
+        let old_membership = self.conf().clone();
         let learners = snapshot
             .membership
             .learners
@@ -185,18 +238,19 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .voters
             .iter()
             .map(|&id| (id, ConfChangeType::AddNode));
-        let gone = now
+        let removed_members = old_membership
             .voters
             .iter()
-            .chain(&now.learners)
+            .chain(&old_membership.learners)
             .filter(|&&id| !snapshot.membership.contains(id))
             .map(|&id| (id, ConfChangeType::RemoveNode));
-        for (id, kind) in voters.chain(learners).chain(gone) {
+        for (id, kind) in voters.chain(learners).chain(removed_members) {
             let mut change = ConfChange::default();
             change.set_node_id(id);
             change.set_change_type(kind);
             self.raw_node.apply_conf_change(&change)?;
         }
+
         self.raw_node
             .mut_store()
             .hard_state
@@ -206,33 +260,38 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    pub(super) fn begin_anew(
+    /// Discards the whole log and restarts it at the leader's compaction point.
+    pub(super) fn install_snapshot(
         &mut self,
         snapshot: &RaftSnapshotMetadata,
     ) -> Result<(), RaftMemberError> {
         self.acks_awaiting_persist.clear();
-        for record in &mut self.unpersisted_ready_and_last_index {
-            record.1 = 0;
+        for ready in &mut self.unpersisted_readies {
+            ready.last_index = 0;
         }
+
         let store = self.raw_node.mut_store();
-        // All entries go, so none of them has to be readable.
+        // Use the base as the truncation point, so that no entry has to be readable.
         let base = store.log.base();
-        let cut = (store.log.last_index() > base.index).then_some(base.phy_offset);
-        // The configuration is durable before the log begins there. Otherwise a crash in between
-        // would leave the log with a configuration from long before.
+        let truncation_offset = (store.log.last_index() > base.index).then_some(base.phy_offset);
+
+        // Make the configuration durable before resetting the log. Otherwise a crash in between
+        // would leave the new log with a stale configuration.
         store
             .hard_state
             .memberships_by_start_index
             .push((snapshot.compaction_point.index, snapshot.membership.clone()));
         self.save()?;
+
         let store = self.raw_node.mut_store();
         store.log.reset(snapshot.compaction_point)?;
         store.unapplied_conf_change_indices.clear();
         store.hard_state.memberships_by_start_index =
             vec![(snapshot.compaction_point.index, snapshot.membership.clone())];
         store.hard_state.commit = snapshot.compaction_point.index;
-        if let Some(cut) = cut {
-            self.report_truncation(cut);
+
+        if let Some(truncation_offset) = truncation_offset {
+            self.report_truncation(truncation_offset);
         }
         self.knows_log_start = true;
         self.pending_actions.was_log_reset = true;
@@ -243,27 +302,31 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Lets this member vote and acknowledge again when it has caught up with what it may have
     /// lost.
     pub(super) fn check_recovery(&mut self) -> Result<(), RaftMemberError> {
-        if self.sound() || !self.knows_log_start {
+        if self.is_recovered() || !self.knows_log_start {
             return Ok(());
         }
+
         let raft = &self.raw_node.raft;
         let log = self.log();
-        let blank = self.standing() == RaftMemberDataLossState::Empty;
-        let read = self
-            .recovery_read_index_and_term
-            .is_some_and(|(index, term)| {
-                index <= raft.raft_log.committed
-                    && index <= log.persisted()
-                    && (!blank || log.term(index.max(log.base().index)) == Some(term))
-            });
-        // All voters voted for the leader, also this member in this session. No member has more
-        // entries than the leader had, and an entry of its term is accepted only behind all of
-        // them.
-        let elected_by_all = raft.leader_id != 0
+        let has_lost_votes = self.data_loss_state() == RaftMemberDataLossState::Empty;
+
+        // The member has committed and persisted the index that the leader named in its rejoin
+        // response.
+        let has_caught_up = self.recovery_target.is_some_and(|(index, term)| {
+            index <= raft.raft_log.committed
+                && index <= log.persisted()
+                && (!has_lost_votes || log.term(index.max(log.base().index)) == Some(term))
+        });
+
+        // All voters voted for the leader, including this member in this session. So no member has
+        // more entries than the leader had, and an entry of the leader's term is accepted only
+        // after all of those entries.
+        let follows_unanimous_leader = raft.leader_id != 0
             && self.unanimous_election_term == Some(raft.term)
-            && self.granted_vote_term_and_candidate == Some((raft.term, raft.leader_id))
+            && self.granted_vote == Some((raft.term, raft.leader_id))
             && log.term(log.last_index()) == Some(raft.term);
-        if read || elected_by_all {
+
+        if has_caught_up || follows_unanimous_leader {
             self.recover()?;
         }
         Ok(())

@@ -4,10 +4,13 @@ use super::{MAX_LAG_ENTRIES, RaftAdminRequestError, RaftMember};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::gate::RaftProposalRejection;
 
-/// Ticks until the leadership is offered to the preferred member: after an election (1 s), after
-/// the member was not ready (140 ms), and after it did not take over (10 s).
+/// The ticks between an election and the first offer of the leadership to the preferred member: 1
+/// s.
 pub(super) const FIRST_OFFER_TICKS: u64 = 50;
+/// The ticks until the leadership is offered again after a member was not ready for it: 140 ms.
 pub(super) const OFFER_TICKS: u64 = 7;
+/// The ticks until the leadership is offered again after the preferred member failed to take over:
+/// 10 s.
 pub(super) const PREFER_TICKS: u64 = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,33 +22,34 @@ pub(super) enum LeaderTransferState {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks
-    /// the other member to take over. The wait is given up after a quarter of the election
-    /// time-out, the takeover after half of it.
-    /// [`RaftPendingActions::new_role`](super::RaftPendingActions::new_role) reports that it is complete.
+    /// Starts a leadership transfer: closes the gate, waits until all entries are committed, and
+    /// asks the member `to` to take over. The wait times out after a quarter of the election
+    /// timeout, and the takeover after half of it.
+    /// [`RaftPendingActions::new_role`](super::RaftPendingActions::new_role) reports the
+    /// completion.
     pub fn transfer(&mut self, to: u64) -> Result<(), RaftAdminRequestError> {
-        if self.leader_term_and_first_index.is_none() || !self.has_enabled_proposals {
+        if self.leadership.is_none() || !self.has_enabled_proposals {
             return Err(RaftAdminRequestError::NotLeader);
         }
         if self.leader_transfer.is_some() {
             return Err(RaftAdminRequestError::Busy);
         }
+
         let raft = &self.raw_node.raft;
-        let progress = raft
-            .prs()
-            .get(to)
-            .filter(|_| raft.prs().conf().voters().contains(to) && to != self.id);
-        let Some(progress) = progress else {
-            return Err(RaftAdminRequestError::Member(to));
+        let is_other_voter = raft.prs().conf().voters().contains(to) && to != self.id;
+        let progress = match raft.prs().get(to) {
+            Some(progress) if is_other_voter => progress,
+            _ => return Err(RaftAdminRequestError::Member(to)),
         };
         if self.peers_ineligible_to_lead.contains(&to) {
             return Err(RaftAdminRequestError::Unfit(to));
         }
         let lag = raft.raft_log.last_index() - progress.matched;
-        if !self.active(to) || lag > MAX_LAG_ENTRIES || self.recovering_peers.contains(&to) {
+        if !self.is_active(to) || lag > MAX_LAG_ENTRIES || self.recovering_peers.contains(&to) {
             return Err(RaftAdminRequestError::Lagging { id: to, lag });
         }
-        self.proposal_sequencer.close(RaftProposalRejection::Paused);
+
+        self.gate.close(RaftProposalRejection::Paused);
         self.leader_transfer = Some(LeaderTransferState::Draining {
             to,
             until: self.ticks_since_start + self.drain_ticks(),
@@ -53,26 +57,30 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// The successor must have all entries within this time, in which the group takes no sends.
+    /// The ticks within which the successor must have all entries. The group accepts no messages in
+    /// the meantime.
     fn drain_ticks(&self) -> u64 {
         self.election_ticks() / 4
     }
 
-    /// The gate stays closed for this long after the successor was asked. The request cannot be
-    /// taken back, so a late successor leaves the outcome of all later sends unknown.
+    /// The ticks for which the gate stays closed after the successor was asked to take over. That
+    /// request cannot be withdrawn, so a late takeover leaves the outcome of all later send
+    /// requests unknown.
     pub(super) fn takeover_ticks(&self) -> u64 {
         self.election_ticks() / 2
     }
 
-    /// The member that should take over if there is no other reason to choose: the one with the
-    /// most entries, and of several the preferred one.
+    /// Returns the default successor: the eligible voter with the most entries. In a tie, the
+    /// preferred leader wins.
     pub fn successor(&self) -> Option<u64> {
         let raft = &self.raw_node.raft;
         let voters = raft.prs().conf().voters();
         raft.prs()
             .iter()
             .filter(|&(&id, _)| id != self.id && voters.contains(id) && self.may_lead(id))
-            .max_by_key(|&(&id, p)| (p.matched, Some(id) == self.preferred_leader, id))
+            .max_by_key(|&(&id, progress)| {
+                (progress.matched, Some(id) == self.preferred_leader, id)
+            })
             .map(|(&id, _)| id)
     }
 

@@ -13,8 +13,8 @@ use crate::message::{RaftPeerMessage, RaftPeerMessageType};
 /// If too few voters may acknowledge, the leader steps down after this many ticks: 1 s. All of them
 /// can vote in the next election.
 const UNRECOVERED_TICKS: u64 = 50;
-/// Members that lose the connection to their leader campaign within this many ticks, at random, so
-/// that rarely two do at once.
+/// A member that loses the connection to its leader campaigns after a random delay of up to this
+/// many ticks, so that two members rarely campaign at once.
 const LOST_TICKS: u64 = 5;
 
 /// The votes that this member got in one election.
@@ -27,10 +27,11 @@ pub(super) struct VoteTally {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Reports that the connection to a member broke. If that member led, this one campaigns soon
-    /// unless it gets another message of it. A leader offers it no leadership until then.
+    /// Reports that the connection to the member `id` broke. If that member was the leader, this
+    /// member campaigns soon, unless another message from the leader arrives. If this member is the
+    /// leader, it does not offer the leadership to `id` until a message from `id` arrives.
     pub fn peer_lost(&mut self, id: u64) {
-        let jitter = 1 + self.random() % LOST_TICKS;
+        let jitter = 1 + self.next_random() % LOST_TICKS;
         let election_ticks = self.election_ticks() as usize;
         let raft = &mut self.raw_node.raft;
         if raft.state == StateRole::Leader {
@@ -43,100 +44,104 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Draws the election time-out. The library draws it from a generator without a seed, and not
-    /// for each campaign; we draw it when role, term or leader change and when a campaign begins.
+    /// Draws a new election timeout when the role, term or leader has changed, or when a campaign
+    /// begins (`has_timer_fired`). The library's own timeout is overwritten, because its generator
+    /// has no seed and it does not draw for each campaign.
     ///
-    /// The library has one shortest time-out. While no leader is known, most of it counts as
-    /// elapsed.
-    pub(super) fn randomize_election_timeout(&mut self, fired: bool) {
+    /// The library has only one minimum timeout. To shorten it while no leader is known, most of it
+    /// is treated as already elapsed.
+    pub(super) fn randomize_election_timeout(&mut self, has_timer_fired: bool) {
         let election_ticks = self.election_ticks() as usize;
         let raft = &self.raw_node.raft;
-        let now = (raft.term, raft.state, raft.leader_id);
-        if fired || now != self.state_at_last_timeout_draw {
-            self.state_at_last_timeout_draw = now;
-            let seeks = now.2 == raft::INVALID_ID;
-            let spread = if seeks {
+        let current_state = (raft.term, raft.state, raft.leader_id);
+
+        if has_timer_fired || current_state != self.state_at_last_timeout_draw {
+            self.state_at_last_timeout_draw = current_state;
+            let is_leaderless = raft.leader_id == raft::INVALID_ID;
+            let spread = if is_leaderless {
                 LEADERLESS_ELECTION_TICKS
             } else {
                 election_ticks
             };
             self.random_election_timeout_ticks =
-                election_ticks + (self.random() % spread as u64) as usize;
-            if seeks {
+                election_ticks + (self.next_random() % spread as u64) as usize;
+            if is_leaderless {
                 self.raw_node.raft.election_elapsed = election_ticks - LEADERLESS_ELECTION_TICKS;
             }
         }
+
         self.raw_node
             .raft
             .set_randomized_election_timeout(self.random_election_timeout_ticks);
     }
 
-    /// Counts a granted vote. It counts at once if both members may vote and acknowledge. Otherwise
-    /// it counts when all voters have granted theirs.
-    pub(super) fn count_vote(&mut self, m: RaftPeerMessage) -> Result<(), RaftMemberError> {
+    /// Counts a granted vote. The vote takes effect at once if both the voter and this member may
+    /// vote and acknowledge. Otherwise it is deferred until all voters have granted their votes.
+    pub(super) fn count_vote(&mut self, response: RaftPeerMessage) -> Result<(), RaftMemberError> {
         let raft = &self.raw_node.raft;
         // A pre-vote is for the next term.
-        let current = match m.kind {
+        let is_current_election = match response.kind {
             RaftPeerMessageType::PreVoteResponse => {
-                raft.state == StateRole::PreCandidate && m.term == raft.term + 1
+                raft.state == StateRole::PreCandidate && response.term == raft.term + 1
             }
             _ => {
-                raft.term == m.term
+                raft.term == response.term
                     && matches!(raft.state, StateRole::Candidate | StateRole::Leader)
             }
         };
-        if !current || !raft.prs().conf().voters().contains(m.from) {
-            // Such a response could matter only by a newer term, and a granted vote never has one
-            // that was not asked for.
+        if !is_current_election || !raft.prs().conf().voters().contains(response.from) {
+            // Such a response could matter only if it had a newer term, and a granted vote never
+            // has a term that this member has not asked for.
             return Ok(());
         }
-        if (self.votes.term, self.votes.kind) != (m.term, Some(m.kind)) {
+
+        // Start a new tally for each pre-vote and each vote.
+        if (self.votes.term, self.votes.kind) != (response.term, Some(response.kind)) {
             self.votes = VoteTally {
-                term: m.term,
-                kind: Some(m.kind),
+                term: response.term,
+                kind: Some(response.kind),
                 ..VoteTally::default()
             };
         }
-        let counts = self.sound() && !m.is_sender_recovering;
-        self.votes.granted_by.insert(m.from);
-        let all = raft
+
+        let are_both_recovered = self.is_recovered() && !response.is_sender_recovering;
+        self.votes.granted_by.insert(response.from);
+        let is_unanimous = raft
             .prs()
             .conf()
             .voters()
             .ids()
             .iter()
             .all(|id| id == self.id || self.votes.granted_by.contains(&id));
-        let kind = m.kind;
-        let term = m.term;
-        let m = to_raft(m, &[], None);
-        if all && kind == RaftPeerMessageType::VoteResponse {
-            self.unanimous_election_term = Some(term);
+
+        if is_unanimous && response.kind == RaftPeerMessageType::VoteResponse {
+            self.unanimous_election_term = Some(response.term);
         }
-        if counts || all {
-            let withheld = if all {
-                std::mem::take(&mut self.votes.deferred_vote_responses)
-            } else {
-                Vec::new()
-            };
-            for m in withheld.into_iter().chain([m]) {
-                self.step_raft(m)?;
+
+        let vote = to_raft(response, &[], None);
+        if is_unanimous {
+            for deferred_vote in std::mem::take(&mut self.votes.deferred_vote_responses) {
+                self.step_raft(deferred_vote)?;
             }
+        }
+        if are_both_recovered || is_unanimous {
+            self.step_raft(vote)?;
         } else {
-            self.votes.deferred_vote_responses.push(m);
+            self.votes.deferred_vote_responses.push(vote);
         }
         Ok(())
     }
 
-    /// Lets the leader step down if too few voters may acknowledge. It could commit nothing, and
-    /// none of them could recover under it. All can vote in a new election, and its winner has the
+    /// Steps down if too few voters may acknowledge. This leader could commit nothing, so no voter
+    /// could recover under it. All voters can take part in a new election, and its winner has the
     /// longest log.
     pub(super) fn step_down_without_recovered_quorum(&mut self) -> Result<(), RaftMemberError> {
         let voters = &self.conf().voters;
-        let sure = voters
+        let recovered_count = voters
             .iter()
             .filter(|id| !self.recovering_peers.contains(id))
             .count();
-        if self.leader_term_and_first_index.is_none() || sure >= raft::majority(voters.len()) {
+        if self.leadership.is_none() || recovered_count >= raft::majority(voters.len()) {
             self.last_quorum_tick = self.ticks_since_start;
         } else if self.ticks_since_start >= self.last_quorum_tick + UNRECOVERED_TICKS {
             self.last_quorum_tick = self.ticks_since_start;

@@ -115,7 +115,7 @@ fn a_leader_that_was_cut_off_is_not_followed_and_what_it_took_is_cut() {
 }
 
 /// raft-rs keeps entries in `unstable` until they are written (tikv issue 19593: 20 GB). Our member
-/// returns each one at once.
+/// releases each entry immediately.
 #[test]
 fn a_disk_that_stalls_leaves_nothing_in_the_librarys_memory() {
     let (mut world, leader) = group(3, true);
@@ -195,7 +195,7 @@ fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
     world.isolate(lost);
     world.start(lost);
 
-    // Of the two members without the leader, one may not vote, so they are no quorum.
+    // Without the leader there is no quorum, because one of the two remaining members may not vote.
     world.kill(leader);
     world.reconnect();
     world.for_ms(5_000);
@@ -349,7 +349,7 @@ fn a_member_does_not_start_if_it_cannot_read_its_last_committed_entry() {
 #[test]
 fn a_follower_that_cannot_read_a_term_stops_and_keeps_its_entries() {
     use RaftPeerMessageType::{Append, Snapshot};
-    // The late message begins with the unreadable entry, or behind it.
+    // The delayed message begins either with the unreadable entry or after it.
     for (kind, is_behind) in [(Append, false), (Append, true), (Snapshot, false)] {
         let (mut world, leader) = group(3, true);
         let follower = others(&world, leader)[0];
@@ -583,7 +583,8 @@ fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
     let mut world = Simulation::new(plan, false);
     assert!(world.until(30_000, |w| w.leader() == Some(1) && w.all_sound()));
 
-    // It stores messages that no other member has; the others elect one of themselves.
+    // The preferred member stores messages that no other member has, while the others elect a new
+    // leader.
     world.isolate(1);
     for _ in 0..40 {
         world.send_to(1);
@@ -622,7 +623,7 @@ fn who_loses_the_leaders_connection_asks_for_an_election_at_once() {
         assert!(world.until(4_000, |w| w.leader().is_some()));
         world.now - begin
     };
-    // Sometimes both ask at the same moment, and have to ask again.
+    // Sometimes both members campaign at the same moment, and have to retry.
     let quick = (0..GROUPS).filter(|seed| took(*seed) <= 400).count();
     assert!(quick as u64 >= GROUPS * 3 / 4, "{quick} of {GROUPS}");
 }
@@ -642,8 +643,9 @@ fn where_to_begin_is_told_again_when_it_was_lost() {
     world.heal();
 }
 
-/// The member's clock was later in its earlier session than now. Members that knew the earlier
-/// session ignored its messages, although it was leader.
+/// The member's clock showed a later time in its previous session than it does now. As a
+/// regression, members that knew the previous session ignored its messages, although it was the
+/// leader.
 #[test]
 fn a_member_whose_volume_was_lost_and_whose_clock_went_back_is_listened_to() {
     let mut plan = SimConfig::quiet(3, true);

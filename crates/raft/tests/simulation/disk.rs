@@ -25,11 +25,13 @@ pub(crate) struct SimDisk {
     pub(crate) adopted: u64,
     /// Position up to which this log was compared with those of the others.
     pub(crate) compared: u64,
-    /// Last index that survives a crash of the process (`written`) or of the machine (`flushed`).
+    /// The last index that survives a crash of the process (`written`) or of the machine
+    /// (`flushed`).
     pub(crate) written: u64,
     pub(crate) flushed: u64,
     pub(crate) state: Option<Vec<u8>>,
-    /// With SYNC_FLUSH only flushed entries count.
+    /// Whether the member uses SYNC_FLUSH, with which only flushed entries are reported as
+    /// persisted.
     pub(crate) sync: bool,
     /// The disk is full, so nothing is accepted and nothing written.
     pub(crate) full: bool,
@@ -39,9 +41,10 @@ pub(crate) struct SimDisk {
     pub(crate) unreadable: Option<u64>,
     /// The index of an entry whose term cannot be read.
     pub(crate) unreadable_term: Option<u64>,
-    /// Number of calls since the last check, to find calls that are made too often.
+    /// The number of calls since the last check, to detect excessive calls.
     pub(crate) looked: std::cell::Cell<u64>,
-    /// For each index the hash of everything up to it, also before `base`, to compare whole logs.
+    /// For each index, including those before `base`, the hash of the log up to it. This allows
+    /// comparing whole logs.
     pub(crate) chains: BTreeMap<u64, u64>,
 }
 
@@ -50,7 +53,7 @@ impl SimDisk {
         self.base.index + self.frames.len() as u64
     }
 
-    /// The position at which a frame of this length would lie.
+    /// The position at which a frame of this length would be appended.
     pub(crate) fn place(&self, len: u64) -> u64 {
         let end = self
             .frames
@@ -88,7 +91,7 @@ impl SimDisk {
         self.flushed = self.flushed.min(index - 1);
     }
 
-    /// After a crash only frames up to `keep` are left.
+    /// Simulates a crash, which leaves only the frames up to `keep`.
     pub(crate) fn crash(&mut self, keep: u64) {
         let keep = keep.clamp(self.base.index, self.appended());
         self.cut(keep + 1);
@@ -98,7 +101,7 @@ impl SimDisk {
         self.broken = false;
     }
 
-    /// A process starts with this disk. With SYNC_FLUSH everything found is flushed first.
+    /// Simulates the start of a process. With SYNC_FLUSH, all existing frames are flushed first.
     pub(crate) fn start(&mut self, sync: bool) {
         self.sync = sync;
         if sync {

@@ -93,8 +93,7 @@ fn a_member_without_room_is_asked_in_vain_and_leaves_the_election_to_the_others(
     }
 }
 
-/// A leader may ask a member to take over that has just become unfit, because it does not know that
-/// yet.
+/// A leader may ask a member to take over before it learns that the member has become ineligible.
 #[test]
 fn a_hand_over_to_who_must_not_lead_is_not_taken() {
     let (mut world, leader) = group(3, true);
@@ -253,8 +252,8 @@ fn the_only_voter_leads_until_the_end() {
     assert!(world.acknowledged.len() > taken);
 }
 
-/// After a follower has lost the end of its log, its earlier acknowledgements must not count for a
-/// commit.
+/// After a follower has lost the end of its log, its earlier acknowledgements must not count
+/// towards a commit.
 #[test]
 fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
     let (mut world, leader) = group(3, false);
@@ -263,7 +262,7 @@ fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
     };
     world.resting = true;
 
-    // Because of a membership change every member saves the commit index.
+    // A membership change makes every member save the commit index.
     let add = RaftMembershipChange::AddLearner {
         id: 4,
         address: "n4:1".into(),

@@ -1,4 +1,5 @@
-//! What a leader reads and sends for a member that returns. Senders wait while it does so.
+//! Limits on what a leader reads and sends for a returning member. Producers wait while the leader
+//! does so.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -26,8 +27,8 @@ fn log_end(world: &Simulation, id: u64) -> u64 {
     world.nodes[&id].disk.borrow().place(0)
 }
 
-/// It answers all heartbeats of that time at once. For each response the new leader sent the
-/// missing entries again.
+/// When the old leader resumes, it answers all queued heartbeats at once. The new leader used to
+/// resend the missing entries for each of these responses.
 #[test]
 fn a_leader_that_was_frozen_is_not_sent_the_same_entries_again_and_again() {
     const FROZEN_MS: u64 = 20_000;
@@ -65,7 +66,8 @@ fn a_member_that_is_far_behind_gets_its_entries_a_few_messages_at_a_time() {
         world.resting = true;
         world.padding = 1_800;
 
-        // In order, as over TCP. Each refusal of a message that came early would open a new window.
+        // Deliver in order, as TCP does. Otherwise each rejection of an early message would open a
+        // new window.
         world.plan.max_delay = 1;
         while log_end(&world, leader) < 2 * window {
             for _ in 0..8 {

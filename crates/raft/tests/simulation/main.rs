@@ -1,7 +1,8 @@
-//! A deterministic simulation of a dledger group: the real `Member` with a simulated disk, network
-//! and clock. `DLEDGER_SIM_SEEDS=100000` runs more random histories, `DLEDGER_SIM_SEED=17` runs one
-//! and prints its events. `DLEDGER_SIM_CASES=17` runs the named tests with another order of events,
-//! and prints them.
+//! A deterministic simulation of a dledger group: the real `RaftMember` with a simulated disk,
+//! network and clock.
+//!
+//! `SIMULATION_SEEDS=0..100000` runs more random histories. `SIMULATION_SEEDS=17..18` runs one and
+//! prints its events. The hand-written cases take their order of events from the first seed.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 
@@ -18,7 +19,6 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use harness::env_number;
 use world::{SimConfig, Simulation};
 
 #[global_allocator]
@@ -32,13 +32,8 @@ const ELECTION_TICKS: usize = broker_raft::member::ticks_in(ELECTION_TIMEOUT) as
 
 #[test]
 fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
-    if let Some(seed) = env_number("DLEDGER_SIM_SEED") {
-        Simulation::new(SimConfig::of(seed), true).run();
-        return;
-    }
-    let seeds = env_number("DLEDGER_SIM_SEEDS").unwrap_or(SEEDS);
-    let from = env_number("DLEDGER_SIM_FROM").unwrap_or(0);
-    let next = AtomicU64::new(from);
+    let seeds = seeds::selected_seeds(0..SEEDS);
+    let next = AtomicU64::new(seeds.start);
     let failed = Mutex::new(Vec::new());
     let told = Mutex::new(world::SimStats::default());
 
@@ -47,7 +42,7 @@ fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= from + seeds || !failed.lock().unwrap().is_empty() {
+                    if seed >= seeds.end || !failed.lock().unwrap().is_empty() {
                         break;
                     }
                     let run = || Simulation::new(SimConfig::of(seed), false).run();
@@ -63,13 +58,13 @@ fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
     let failed = failed.into_inner().unwrap();
     assert!(
         failed.is_empty(),
-        "seeds {failed:?} failed; DLEDGER_SIM_SEED={} tells what happened",
-        failed[0]
+        "seeds {failed:?} failed; {} prints what happened",
+        seeds::replay_assignment(failed[0])
     );
 
     let told = told.into_inner().unwrap();
-    println!("{seeds} seeds: {told:?}");
-    if from == 0 && seeds >= SEEDS {
+    println!("seeds {seeds:?}: {told:?}");
+    if seeds.start == 0 && seeds.end >= SEEDS {
         // A simulation without faults would prove nothing.
         told.assert_rich();
     }

@@ -118,7 +118,7 @@ impl HardStateStore for NullStateStore {
 }
 
 #[test]
-#[ignore = "a measurement: cargo test --release -p broker --test dledger_sim -- --ignored --nocapture core"]
+#[ignore = "a measurement: cargo test --release -p broker-raft --test simulation -- --ignored --nocapture core"]
 fn what_the_core_costs_an_entry() {
     for batch in [1, 4, 16, 64, 256] {
         let conf = Membership::of_voters((1..=3).map(|id| (id, format!("n{id}:1"))));

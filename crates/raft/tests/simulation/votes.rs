@@ -162,7 +162,7 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     group.deliver(|m| among(m, &[early, x]));
     group.messages.clear();
     group.tick(forgetful, ELECTION_TICKS);
-    // A leader notices only with the second check that it has no contact with the others.
+    // A leader notices that it has lost contact with the others only at its second quorum check.
     group.tick(leader, 2 * ELECTION_TICKS);
     group.messages.clear();
     group.tick(late, 2 * ELECTION_TICKS - 1);
@@ -173,7 +173,7 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     assert_ne!(first, second, "two leaders in one term");
 }
 
-/// An old request for a vote may be older than a vote that the member has forgotten.
+/// A delayed vote request may predate a vote that the member has forgotten.
 #[test]
 fn an_empty_member_gives_no_vote_to_who_asked_its_earlier_life() {
     let mut group = InMemoryRaftGroup::new(3);

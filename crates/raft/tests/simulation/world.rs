@@ -20,8 +20,6 @@ use broker_raft::message::{APPEND_BYTES, RaftPeerMessage};
 
 use crate::disk::{self, SEGMENT, SimDisk, SimLog, SimStateFile};
 
-/// Environment variable with another seed for the named tests.
-const CASES: &str = "DLEDGER_SIM_CASES";
 /// Limit of uncommitted bytes in the simulation.
 const MAX_UNCOMMITTED: u64 = 64 * 1024;
 /// Limit of events in one run, far above what is needed.
@@ -79,7 +77,7 @@ pub(crate) struct SimConfig {
 impl SimConfig {
     pub(crate) fn quiet(voters: u64, sync: bool) -> Self {
         Self {
-            seed: harness::env_number(CASES).unwrap_or(1),
+            seed: seeds::selected_seeds(1..2).start,
             voters,
             sync: vec![sync; 8],
             loss: 0,
@@ -121,7 +119,7 @@ impl SimConfig {
     }
 }
 
-/// Counts what happened in a run, to make sure that enough did.
+/// Counts the events of a run, to check that the run covered enough cases.
 #[derive(Debug, Default)]
 pub(crate) struct SimStats {
     pub(crate) events: u64,
@@ -192,7 +190,7 @@ struct InFlightSend {
     id: u64,
     index: u64,
     end: u64,
-    /// The highest acknowledged index when it was sent. The message must lie behind it.
+    /// The highest acknowledged index at the time of sending. The message must get a higher index.
     after: u64,
 }
 
@@ -237,10 +235,10 @@ enum SimEvent {
 pub(crate) struct Simulation {
     pub(crate) plan: SimConfig,
     pub(crate) random: SimRng,
-    /// Random numbers for decisions that must not change the rest of the run.
+    /// A separate generator for decisions that must not affect the rest of the run.
     aside: SimRng,
     pub(crate) now: u64,
-    /// The clocks of members that start are late by this much.
+    /// How far the clock of a newly started member lags.
     pub(crate) late: u64,
     seq: u64,
     events: BTreeMap<(u64, u64), SimEvent>,
@@ -248,12 +246,12 @@ pub(crate) struct Simulation {
     blocked: BTreeSet<(u64, u64)>,
     /// Messages that are always lost, in addition to random losses.
     pub(crate) swallowed: Box<dyn Fn(&RaftPeerMessage) -> bool>,
-    /// All committed entries from index 1 on: term, and hash of everything up to the entry.
+    /// All committed entries from index 1 on, each as its term and the hash of the log up to it.
     pub(crate) committed: Vec<(u64, u64)>,
-    /// Acknowledged messages: index, and hash of everything up to it.
+    /// The acknowledged messages, each as its index and the hash of the log up to it.
     pub(crate) acknowledged: Vec<(u64, u64)>,
-    /// (index, term) → hash of everything up to the entry. Two logs with the same entry must be
-    /// equal before it.
+    /// Maps the index and term of an entry to the hash of the log up to it. Two logs with the same
+    /// entry must be equal before it.
     matching: BTreeMap<(u64, u64), u64>,
     pub(crate) leaders: BTreeMap<u64, u64>,
     /// Ids of the sends that are committed.
@@ -261,7 +259,7 @@ pub(crate) struct Simulation {
     next_id: u64,
     loud: bool,
     healed: bool,
-    /// No client sends.
+    /// Whether clients have stopped sending.
     pub(crate) resting: bool,
     /// Each record is longer by this many bytes.
     pub(crate) padding: usize,
@@ -286,7 +284,7 @@ impl Simulation {
             leaders: BTreeMap::new(),
             taken: BTreeSet::new(),
             next_id: 0,
-            loud: loud || harness::env_number(CASES).is_some(),
+            loud: loud || seeds::is_replay(),
             healed: false,
             resting: false,
             padding: 0,
@@ -420,7 +418,7 @@ impl Simulation {
         self.stop(id, |_, disk| disk.written);
     }
 
-    /// The machine loses its power. Of the data that was not synced, a first part may be left.
+    /// Cuts the machine's power. A prefix of the unsynced data may survive.
     pub(crate) fn power_cut(&mut self, id: u64) {
         self.count.machine_crashes += 1;
         self.stop(id, |r, disk| {
@@ -435,9 +433,9 @@ impl Simulation {
         });
     }
 
-    /// The process ends because its disk failed. Data that was written but never synced may still
-    /// be in the page cache, completely or in part. After the restart it is written again before it
-    /// counts.
+    /// Ends the process because its disk failed. Data that was written but never synced may still
+    /// be in the page cache, completely or in part. After the restart, that data is rewritten
+    /// before it is treated as persisted.
     fn fail(&mut self, id: u64) {
         self.stop(id, |r, disk| {
             disk.flushed + r.below(disk.written - disk.flushed + 1)
@@ -445,14 +443,15 @@ impl Simulation {
         self.doubt(id);
     }
 
-    /// Notes that entries acknowledged in this session may be lost, unless everything was on disk.
+    /// Records that entries acknowledged in this session may be lost, unless the member uses
+    /// SYNC_FLUSH.
     fn doubt(&mut self, id: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.unclean |= !node.disk.borrow().sync;
         }
     }
 
-    /// The volume is lost.
+    /// Replaces the member's volume with an empty one.
     pub(crate) fn empty(&mut self, id: u64) {
         self.say(|_| format!("n{id} loses its volume"));
         self.count.emptied += 1;
@@ -492,7 +491,7 @@ impl Simulation {
         self.node(id).disk.borrow_mut().full = full;
     }
 
-    /// Makes the member's disk too full for messages of clients, or not.
+    /// Sets whether the member's disk is too full for client messages.
     pub(crate) fn crowd_disk(&mut self, id: u64, crowded: bool) {
         self.node(id).crowded = crowded;
     }
@@ -743,7 +742,7 @@ impl Simulation {
                 self.at(wait, SimEvent::Read);
                 let mut whom = self.up();
                 if self.aside.permille(700) {
-                    // All members that believe to be leader; one of them may be wrong.
+                    // Keep all members that consider themselves leader; one of them may be stale.
                     whom.retain(|id| {
                         self.nodes[id]
                             .role
@@ -958,7 +957,7 @@ impl Simulation {
         self.on(id, SimMember::persisted);
     }
 
-    /// A member reports that everything up to this position is committed.
+    /// Handles a member's report that everything up to this position is committed.
     fn committed_on(&mut self, id: u64, commit: RaftCommitWatermark) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -1153,7 +1152,7 @@ impl Simulation {
         self.check_order(to);
     }
 
-    /// A producer sends to a member that it believes to be leader.
+    /// Lets a producer send to a member that it believes to be the leader.
     fn send(&mut self) {
         let up = self.up();
         let Some(id) = self.random.pick(&up) else {
@@ -1221,7 +1220,7 @@ impl Simulation {
         true
     }
 
-    /// Whether the member may not vote and acknowledge now, or could not after a restart.
+    /// Whether the member is barred from voting and acknowledging, now or after a restart.
     fn shaky(&self, id: u64) -> bool {
         let Some(node) = self.nodes.get(&id) else {
             return true;
@@ -1360,8 +1359,9 @@ impl Simulation {
                         let id = self.leader().unwrap_or(id);
                         self.say(|_| format!("n{id} is cut off"));
                         self.isolate(id);
-                        // If the others notice at once, they elect a leader while this one still
-                        // believes to lead. Otherwise few histories have two such members.
+                        // If the others notice immediately, they elect a new leader while this one
+                        // still considers itself leader. Without this, few histories would have two
+                        // such members.
                         if self.aside.permille(800) {
                             for other in self.up().into_iter().filter(|&other| other != id) {
                                 self.lose_connection(other, id);
@@ -1466,7 +1466,7 @@ impl Simulation {
         }
     }
 
-    /// Number of messages in a segment, for tests that count them.
+    /// Sends messages until the member's log has grown by this many segments.
     pub(crate) fn fill_segments(&mut self, id: u64, segments: u64) {
         let end = self.nodes[&id].disk.borrow().place(1) + segments * SEGMENT;
         while self.nodes[&id].disk.borrow().place(1) < end {

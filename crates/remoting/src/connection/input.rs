@@ -1,4 +1,4 @@
-//! Bytes that were read and not handled yet, counted in the memory budget.
+//! The read buffer of a connection, whose memory is charged to the budget.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,36 +17,37 @@ const READ_BUFFER: usize = 8 * 1024;
 /// reads.
 const READ_BUFFER_BUSY: usize = 128 * 1024;
 
-/// The read buffer of a connection. A frame that does not fit gets memory for all of its length at
-/// once, so that a frame that was begun can always be finished.
+/// The read buffer of a connection. For a frame that does not fit, memory for the whole frame is
+/// reserved at once, so that a partly read frame can always be completed.
 pub(super) struct ConnectionReadBuffer {
-    /// It begins with a frame, and is never advanced: its capacity is the size of its allocation.
+    /// The unhandled input, which begins with a frame. It is never advanced, so its capacity is the
+    /// size of its allocation.
     pub(super) bytes: BytesMut,
     /// `None` while the buffer is small.
     memory: Option<MemoryReservation>,
     pending_reservation: Option<MemoryReservationFuture>,
-    forwarded_response_budget: Option<ForwardedResponseMemoryBudget>,
-    large_response_forward_permit: LargeResponseForwardPermit,
+    forwarded_response_budget: Option<ForwardingBudget>,
+    large_response_forward_permit: ForwardPermit,
 }
 
 /// See [`super::ServerConfig::forwarded_response_pool`].
 #[derive(Clone)]
-struct ForwardedResponseMemoryBudget {
+struct ForwardingBudget {
     pool: MemoryPool,
-    /// A large frame is read when the one before it has been passed on, so that a slow receiver
-    /// takes only a little of the pool.
+    /// Ensures that a large frame is read only after the previous one has been forwarded, so that a
+    /// slow receiver takes only a small part of the pool.
     large_frame_lock: Arc<Mutex<()>>,
 }
 
 type MemoryReservationFuture =
-    Pin<Box<dyn Future<Output = (MemoryReservation, LargeResponseForwardPermit)> + Send>>;
+    Pin<Box<dyn Future<Output = (MemoryReservation, ForwardPermit)> + Send>>;
 
-/// Set for a large frame that is passed on.
-type LargeResponseForwardPermit = Option<OwnedMutexGuard<()>>;
+/// The guard of `large_frame_lock`, which a large frame holds until it has been forwarded.
+type ForwardPermit = Option<OwnedMutexGuard<()>>;
 
 struct ForwardedResponseFrame {
     bytes: BytesMut,
-    _permit: LargeResponseForwardPermit,
+    _permit: ForwardPermit,
 }
 
 impl AsRef<[u8]> for ForwardedResponseFrame {
@@ -61,7 +62,7 @@ impl ConnectionReadBuffer {
             bytes: BytesMut::with_capacity(READ_BUFFER),
             memory: None,
             pending_reservation: None,
-            forwarded_response_budget: relay_pool.map(|pool| ForwardedResponseMemoryBudget {
+            forwarded_response_budget: relay_pool.map(|pool| ForwardingBudget {
                 pool,
                 large_frame_lock: Arc::default(),
             }),
@@ -82,50 +83,55 @@ impl ConnectionReadBuffer {
     /// The pool whose memory is held until the peer sends the rest of a frame.
     pub(super) fn blocked_pool(&self) -> Option<&MemoryPool> {
         let is_blocked = !self.bytes.is_empty() && self.pending_reservation.is_none();
-        let memory = self.memory.as_ref().filter(|_| is_blocked);
-        memory.map(MemoryReservation::pool)
+        if is_blocked {
+            self.memory.as_ref().map(MemoryReservation::pool)
+        } else {
+            None
+        }
     }
 
     /// Makes room for the frame that has filled the buffer. Its length must have been checked.
     pub(super) fn poll_grow(&mut self, cx: &mut Context<'_>, pool: &MemoryPool) -> Poll<()> {
-        let announced = self.bytes.first_chunk().copied().unwrap_or_default();
-        let length = 4 + u32::from_be_bytes(announced) as usize;
+        let length_field = self.bytes.first_chunk().copied().unwrap_or_default();
+        let length = 4 + u32::from_be_bytes(length_field) as usize;
         if length <= SMALL_BYTES {
             self.reallocate(SMALL_BYTES, None);
             return Poll::Ready(());
         }
+
         debug_assert!(
             self.bytes.capacity() <= MAX_RETAINED_BUFFER,
             "a task that waits for memory holds only a spare buffer"
         );
-        let wait = self.pending_reservation.get_or_insert_with(|| {
-            let (pool, turns) = match self.forwarded_response_budget.clone() {
-                Some(relay) => (
-                    relay.pool,
-                    (length > LARGE_BYTES).then_some(relay.large_frame_lock),
+        let reservation = self.pending_reservation.get_or_insert_with(|| {
+            let (pool, large_frame_lock) = match self.forwarded_response_budget.clone() {
+                Some(budget) => (
+                    budget.pool,
+                    (length > LARGE_BYTES).then_some(budget.large_frame_lock),
                 ),
                 None => (pool.clone(), None),
             };
             Box::pin(async move {
-                let turn = match turns {
-                    Some(turns) => Some(turns.lock_owned().await),
+                let permit = match large_frame_lock {
+                    Some(large_frame_lock) => Some(large_frame_lock.lock_owned().await),
                     None => None,
                 };
-                (pool.reserve(length).await, turn)
+                (pool.reserve(length).await, permit)
             })
         });
-        let (memory, turn) = ready!(wait.as_mut().poll(cx));
+
+        let (memory, permit) = ready!(reservation.as_mut().poll(cx));
         self.reallocate(length, Some(memory));
-        self.large_response_forward_permit = turn;
+        self.large_response_forward_permit = permit;
         Poll::Ready(())
     }
 
-    /// Whether the buffer was made for its one frame, which is passed on.
+    /// Whether the buffer was allocated for a single frame that is forwarded.
     pub(super) fn is_relayed(&self) -> bool {
         self.forwarded_response_budget.is_some() && self.holds_memory()
     }
 
-    /// Empties the buffer. Its bytes keep their memory.
+    /// Takes the content of the buffer. The returned bytes keep the buffer's memory reservation.
     pub(super) fn take(&mut self) -> Bytes {
         let frame = ForwardedResponseFrame {
             bytes: std::mem::replace(&mut self.bytes, BytesMut::with_capacity(SMALL_BYTES)),
@@ -137,8 +143,8 @@ impl ConnectionReadBuffer {
         }
     }
 
-    /// Leaves the queue for memory, because [`ConnectionReadBuffer::poll_grow`] is not called for a
-    /// while.
+    /// Cancels the wait for memory, because [`ConnectionReadBuffer::poll_grow`] will not be called
+    /// for a while.
     pub(super) fn stop_waiting(&mut self) {
         self.pending_reservation = None;
     }
@@ -154,11 +160,12 @@ impl ConnectionReadBuffer {
             self.bytes.truncate(self.bytes.len() - count);
         }
         if was_full || self.holds_memory() {
-            self.adapt(was_full, pool);
+            self.adjust_capacity(was_full, pool);
         }
     }
 
-    fn adapt(&mut self, was_full: bool, pool: &MemoryPool) {
+    /// Frees an empty buffer that should not be kept, or doubles a buffer that a read has filled.
+    fn adjust_capacity(&mut self, was_full: bool, pool: &MemoryPool) {
         let capacity = self.bytes.capacity();
         let is_needed_elsewhere = |memory: &MemoryReservation| !memory.pool().has_spare();
         if self.forwarded_response_budget.is_some()
@@ -186,7 +193,9 @@ impl ConnectionReadBuffer {
     fn reallocate(&mut self, capacity: usize, memory: Option<MemoryReservation>) {
         let mut bytes = BytesMut::with_capacity(capacity);
         bytes.extend_from_slice(&self.bytes);
-        (self.bytes, self.memory, self.pending_reservation) = (bytes, memory, None);
+        self.bytes = bytes;
+        self.memory = memory;
+        self.pending_reservation = None;
         self.large_response_forward_permit = None;
     }
 }

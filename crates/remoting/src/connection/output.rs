@@ -1,4 +1,4 @@
-//! Bytes that wait to be sent, counted in the memory budget.
+//! The write queue of a connection, whose memory is charged to the budget.
 
 use std::collections::VecDeque;
 
@@ -7,15 +7,16 @@ use memory::{MemoryPool, MemoryReservation, SMALL_BYTES};
 
 use super::MAX_RETAINED_BUFFER;
 
-/// Finished parts, and behind them a buffer to which frames are appended. While the peer takes each
-/// write in full, there is only the buffer, and it is reused.
+/// A queue of finished chunks, followed by a tail buffer to which frames are appended. As long as
+/// the socket accepts each write in full, only the tail is used, and it is reused.
 pub(super) struct ConnectionWriteQueue {
-    /// Each is counted until it is dropped.
+    /// The chunks that precede `tail`. Each is charged to the budget until it is dropped.
     finished_chunks: VecDeque<Bytes>,
     finished_chunk_bytes: usize,
-    /// It is never advanced, so its capacity is the size of its allocation.
+    /// The buffer to which frames are appended. It is never advanced, so its capacity is the size
+    /// of its allocation.
     pub(super) tail: BytesMut,
-    /// The capacity of `tail` when it was last counted.
+    /// The capacity of `tail` when its charge was last updated.
     accounted_tail_capacity: usize,
     memory: MemoryReservation,
 }
@@ -61,24 +62,24 @@ impl ConnectionWriteQueue {
                 self.recount();
             }
         } else {
-            self.advance_part(count);
+            self.advance_chunk(count);
         }
     }
 
-    fn advance_part(&mut self, count: usize) {
+    fn advance_chunk(&mut self, count: usize) {
         if self.finished_chunks.is_empty() {
             self.seal();
         }
         self.finished_chunk_bytes -= count;
-        if let Some(part) = self.finished_chunks.front_mut() {
-            part.advance(count);
-            if part.is_empty() {
+        if let Some(chunk) = self.finished_chunks.front_mut() {
+            chunk.advance(count);
+            if chunk.is_empty() {
                 self.finished_chunks.pop_front();
             }
         }
     }
 
-    /// Call it after `tail` was written to.
+    /// Updates the charge for `tail`. Call this after writing to `tail`.
     #[inline]
     pub(super) fn count(&mut self) {
         if self.tail.capacity() != self.accounted_tail_capacity {
@@ -86,6 +87,7 @@ impl ConnectionWriteQueue {
         }
     }
 
+    /// Frees an empty `tail` that should not be kept, and charges its capacity unless it is small.
     fn recount(&mut self) {
         let is_spare = self.tail.is_empty() && self.tail.capacity() > SMALL_BYTES;
         if is_spare
@@ -93,6 +95,7 @@ impl ConnectionWriteQueue {
         {
             self.tail = BytesMut::new();
         }
+
         self.accounted_tail_capacity = self.tail.capacity();
         let is_small = self.accounted_tail_capacity <= SMALL_BYTES;
         self.memory.resize(if is_small {
@@ -102,7 +105,7 @@ impl ConnectionWriteQueue {
         });
     }
 
-    /// Frees the buffer if it is empty and counted.
+    /// Frees `tail` if it is empty and charged to the budget.
     pub(super) fn release_spare(&mut self) {
         if self.tail.is_empty() && self.memory.bytes() > 0 {
             self.tail = BytesMut::new();
@@ -111,15 +114,15 @@ impl ConnectionWriteQueue {
     }
 
     /// Appends bytes that carry their own reservation, without a copy.
-    pub(super) fn push(&mut self, part: Bytes) {
+    pub(super) fn push(&mut self, chunk: Bytes) {
         self.seal();
-        if !part.is_empty() {
-            self.finished_chunk_bytes += part.len();
-            self.finished_chunks.push_back(part);
+        if !chunk.is_empty() {
+            self.finished_chunk_bytes += chunk.len();
+            self.finished_chunks.push_back(chunk);
         }
     }
 
-    /// Makes a part of the buffer.
+    /// Turns the content of `tail` into a finished chunk.
     fn seal(&mut self) {
         if !self.tail.is_empty() {
             let tail = std::mem::take(&mut self.tail);
@@ -130,7 +133,7 @@ impl ConnectionWriteQueue {
         }
     }
 
-    /// Moves everything of `other` to the end.
+    /// Moves the whole content of `other` to the end of this queue.
     pub(super) fn append(&mut self, other: &mut Self) {
         if self.is_empty() {
             return std::mem::swap(self, other);
@@ -138,11 +141,12 @@ impl ConnectionWriteQueue {
         if other.accounted_tail_capacity > SMALL_BYTES {
             other.seal();
         }
+
         other.finished_chunk_bytes = 0;
         other
             .finished_chunks
             .drain(..)
-            .for_each(|part| self.push(part));
+            .for_each(|chunk| self.push(chunk));
         self.tail.extend_from_slice(&other.tail);
         other.tail.clear();
         self.count();
@@ -155,10 +159,10 @@ impl ConnectionWriteQueue {
 
     /// Removes everything, and returns it in one piece.
     pub(super) fn take(&mut self) -> BytesMut {
-        let mut all = BytesMut::with_capacity(self.len());
-        all.extend(self.finished_chunks.drain(..));
-        all.extend_from_slice(&self.tail);
+        let mut bytes = BytesMut::with_capacity(self.len());
+        bytes.extend(self.finished_chunks.drain(..));
+        bytes.extend_from_slice(&self.tail);
         self.clear();
-        all
+        bytes
     }
 }

@@ -1,4 +1,4 @@
-//! What serves the requests of a connection, and within which limits.
+//! The trait that handles the requests of a connection, and the limits of a connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +14,7 @@ use crate::http::ReadinessProbe;
 use crate::proxy_protocol::TrustedProxies;
 use crate::tls::TlsContext;
 
-/// The budget of a server that was given none. Its pool for requests holds five of the longest
-/// frames.
+/// The default memory budget of a server. Its request pool holds five frames of the maximum length.
 const DEFAULT_BUDGET_BYTES: usize = 256 << 20;
 
 /// Limits of a server or a client.
@@ -24,31 +23,33 @@ pub struct ServerConfig {
     /// Largest value of a frame's length field; a longer frame closes its connection. Default: 16
     /// MiB, upstream's limit.
     pub max_frame_bytes: usize,
-    /// Limit of open connections; a further one replaces the oldest whose peer has not identified
-    /// itself, or is closed at once. Default: 10,000.
+    /// The maximum number of open connections. A further connection replaces the oldest one whose
+    /// peer has not identified itself, or is closed at once if there is none. Default: 10,000.
     pub max_connections: usize,
-    /// Whether other servers or administrators send requests with this code. While clients have all
-    /// their file descriptors, a few more connections are accepted, and stay open if their first
-    /// request is such a one. Default: none are accepted.
+    /// Tells whether a request code is one that other servers or administrators send. When clients
+    /// have used up their share of file descriptors, a few more connections are accepted, and stay
+    /// open if their first request has such a code. Default: no extra connections are accepted.
     pub is_server_request: Option<fn(i32) -> bool>,
     /// A connection is closed if no byte was transferred for this long, or if a frame is still
     /// incomplete after this time. Default: 120 s, as upstream.
     pub idle_timeout: Duration,
-    /// Memory for requests and unsent output; all ports of a process share it. Default: 256 MiB of
-    /// its own.
+    /// The memory for requests and unsent output, which all ports of a process share. Default: a
+    /// separate budget of 256 MiB.
     pub memory: MemoryBudget,
-    /// Runs the accepted connections; all ports of a process share it. Default: one of its own.
+    /// Runs the accepted connections. All ports of a process share it. Default: a separate event
+    /// loop.
     pub event_loop: EventLoop,
-    /// For a connection whose responses are passed on, see [`Connection::relay`]: a long frame waits
-    /// for memory of this pool before it is read, and the body of a response keeps that memory.
-    /// Default: none.
+    /// The memory pool of a connection whose responses are forwarded with [`Connection::relay`]. A
+    /// long frame waits for memory from this pool before it is read, and the response body keeps
+    /// that memory. Default: none.
     pub forwarded_response_pool: Option<MemoryPool>,
-    /// Whether peers identify themselves by a certificate or through
-    /// [`Connection::set_identified`]. Otherwise any request does it. Default: false.
+    /// Whether a peer must be identified by a certificate or through
+    /// [`Connection::set_identified`]. Otherwise any request identifies it. Default: false.
     pub requires_authentication: bool,
-    /// If there is more unsent output, the task stops reading from the connection. Default: 1 MiB.
+    /// The amount of unsent output above which the task stops reading from the connection. Default:
+    /// 1 MiB.
     pub outbox_backpressure_bytes: usize,
-    /// If there is more unsent output, the connection is closed. Default: 64 MiB.
+    /// The amount of unsent output above which the connection is closed. Default: 64 MiB.
     pub outbox_hard_limit_bytes: usize,
     /// How long queued output is still written after a shutdown was requested. Default: 1 s.
     pub shutdown_linger: Duration,
@@ -112,14 +113,15 @@ pub trait RemotingService: Send + Sync + 'static {
     ) {
     }
 
-    /// When [`Self::on_timer`] is due, for requests that the service has set aside. Asked after each
-    /// [`Self::batch_end`].
+    /// Returns when [`Self::on_timer`] is due, for requests that the service has set aside. Called
+    /// after each [`Self::batch_end`].
     fn timer(&self, _local: &Self::ConnectionState) -> Option<Instant> {
         None
     }
 
-    /// Like [`Self::request`], and followed by [`Self::batch_end`]. As long as there is a timer, it
-    /// is also called after [`Self::closed`], until the server stops.
+    /// Called when [`Self::timer`] is due. It may write responses like [`Self::request`], and is
+    /// followed by [`Self::batch_end`]. As long as a timer is set, it is also called after
+    /// [`Self::closed`], until the server stops.
     fn on_timer(
         &self,
         _connection: &Arc<Connection>,

@@ -17,7 +17,7 @@ const DEFERRED: i32 = 14;
 const DEFERRAL: Duration = Duration::from_secs(300);
 const BIG_RESPONSE: usize = 64 * 1024;
 
-/// Returns bodies unchanged, answers some requests from another task, and counts calls.
+/// Echoes bodies, answers some requests from another task, and counts calls.
 #[derive(Default)]
 struct EchoService {
     batches: AtomicUsize,
@@ -268,7 +268,7 @@ async fn a_frame_that_never_ends_is_given_up_although_bytes_trickle_in() {
 
 const MIB: usize = 1 << 20;
 
-/// 3 MiB for requests, 3 MiB for responses, 1 MiB for unauthenticated peers.
+/// A budget of 3 MiB for requests, 3 MiB for responses and 1 MiB for unauthenticated peers.
 fn small_budget() -> (MemoryBudget, ServerConfig) {
     let memory = MemoryBudget::new(8 * MIB);
     let config = ServerConfig {
@@ -301,7 +301,7 @@ async fn begun_frame(config: &ServerConfig, length: usize) -> ConnectionFixture 
 #[tokio::test(start_paused = true)]
 async fn long_frames_take_turns_and_their_memory_is_freed() {
     let (memory, config) = small_budget();
-    // One of them is longer than the whole pool.
+    // One of the frames is larger than the whole pool.
     let clients = [2 * MIB, 5 * MIB, 2 * MIB, MIB, 100_000, 2 * MIB].map(|bytes| {
         let mut rig = rig(config.clone(), 1 << 16);
         tokio::spawn(async move {

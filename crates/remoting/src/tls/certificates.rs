@@ -34,7 +34,8 @@ fn restricted_provider(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, Tl
     let permits =
         |list: &[String], name: &str| list.is_empty() || list.iter().any(|item| item == name);
     let mut provider = ring::default_provider();
-    let mut supported = Vec::new();
+
+    let mut supported_suites = Vec::new();
     provider.cipher_suites.retain(|suite| {
         let version = suite.tls13().map_or("TLSv1.2", |_| "TLSv1.3");
         let name = suite
@@ -44,42 +45,46 @@ fn restricted_provider(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, Tl
             .replace("TLS13_", "TLS_");
         let is_permitted =
             permits(&settings.protocols, version) && permits(&settings.ciphers, &name);
-        supported.push(name);
+        supported_suites.push(name);
         is_permitted
     });
+
     if provider.cipher_suites.is_empty() {
-        return Err(TlsSetupError::NoCipherSuite(supported.join(", ")));
+        return Err(TlsSetupError::NoCipherSuite(supported_suites.join(", ")));
     }
     Ok(Arc::new(provider))
 }
 
+/// Loads the server side for client connections.
 pub(super) fn server(
     settings: &TlsSettings,
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     match settings.client_auth {
-        // Other servers are known by their certificates on this port, too.
+        // Other servers are recognized by their certificates on this port too.
         ClientAuth::None | ClientAuth::Optional if settings.requires_cert_from_servers => {
             server_for(settings, ClientAuth::Optional, true)
         }
-        asked => server_for(
+        client_auth => server_for(
             settings,
-            asked,
+            client_auth,
             settings.server.verifies_peer || settings.requires_cert_from_servers,
         ),
     }
 }
 
-/// For the connections of slaves and members of a group: each of them needs a certificate.
+/// Loads the server side for slaves and members of a replica group, which must all present a
+/// certificate.
 pub(super) fn server_for_peers(
     settings: &TlsSettings,
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     server_for(settings, ClientAuth::Require, true)
 }
 
+/// Loads a server side. Client certificates are checked only if `verifies_clients` is set.
 fn server_for(
     settings: &TlsSettings,
     client_auth: ClientAuth,
-    verifies: bool,
+    verifies_clients: bool,
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     let provider = restricted_provider(settings)?;
     let identity = if settings.test_mode {
@@ -95,41 +100,25 @@ fn server_for(
     } else {
         identity.cert.first().and_then(|leaf| not_after(leaf))
     };
+
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?;
     let mut server_verifier = None;
     let builder = match client_auth {
         ClientAuth::None => builder.with_no_client_auth(),
-        asked if verifies => {
-            let path = settings
-                .server
-                .trusted_ca_file
-                .as_ref()
-                .ok_or(TlsSetupError::Missing(
-                    SERVER_KEYS.trusted_ca,
-                    "tls.server.authClient=true or tls.server.authPeers=true",
-                ))?;
-            let roots = roots(path, settings.server.extra_trusted_ca_file.as_ref())?;
-            let of_servers = WebPkiServerVerifier::builder_with_provider(
-                Arc::clone(&roots),
-                Arc::clone(&provider),
-            );
-            server_verifier = Some(of_servers.build().map_err(|error| unusable(path, error))?);
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
-            let verifier = match asked {
-                ClientAuth::Require => verifier,
-                _ => verifier.allow_unauthenticated(),
-            };
-            let verifier = verifier.build().map_err(|error| unusable(path, error))?;
-            builder.with_client_cert_verifier(verifier)
+        _ if verifies_clients => {
+            let verifiers = peer_verifiers(&settings.server, client_auth, provider)?;
+            server_verifier = Some(verifiers.servers);
+            builder.with_client_cert_verifier(verifiers.clients)
         }
-        asked => builder.with_client_cert_verifier(Arc::new(NoCertVerification {
+        _ => builder.with_client_cert_verifier(Arc::new(NoCertVerification {
             schemes: schemes(&provider),
-            client_auth_mandatory: asked == ClientAuth::Require,
+            client_auth_mandatory: client_auth == ClientAuth::Require,
         })),
     };
+
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
-    // gRPC clients insist on this response. Remoting clients do not ask.
+    // gRPC clients require ALPN to select HTTP/2. Remoting clients do not use ALPN.
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(LoadedTlsConfig {
         config: Arc::new(config),
@@ -138,24 +127,63 @@ fn server_for(
     })
 }
 
-/// Whether a chain that a connecting side has shown is also valid for a server. It is not if its
-/// extended key usage allows only client authentication.
-pub(super) fn is_of_server(
+/// Verifiers for the certificates that connecting peers present.
+struct PeerVerifiers {
+    /// Decides whether a peer may connect.
+    clients: Arc<dyn ClientCertVerifier>,
+    /// Decides whether a peer is another server.
     servers: Arc<WebPkiServerVerifier>,
+}
+
+/// Builds the verifiers of a server side from its trusted CA files.
+fn peer_verifiers(
+    files: &TlsCertificateSettings,
+    client_auth: ClientAuth,
+    provider: Arc<CryptoProvider>,
+) -> Result<PeerVerifiers, TlsSetupError> {
+    let ca_path = files
+        .trusted_ca_file
+        .as_ref()
+        .ok_or(TlsSetupError::Missing(
+            SERVER_KEYS.trusted_ca,
+            "tls.server.authClient=true or tls.server.authPeers=true",
+        ))?;
+    let roots = roots(ca_path, files.extra_trusted_ca_file.as_ref())?;
+
+    let servers =
+        WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+            .build()
+            .map_err(|error| unusable(ca_path, error))?;
+
+    let mut builder = WebPkiClientVerifier::builder_with_provider(roots, provider);
+    if client_auth != ClientAuth::Require {
+        builder = builder.allow_unauthenticated();
+    }
+    let clients = builder.build().map_err(|error| unusable(ca_path, error))?;
+
+    Ok(PeerVerifiers { clients, servers })
+}
+
+/// Whether a certificate chain that a connecting peer presented is also valid for a server. It is
+/// not if its extended key usage allows only client authentication.
+pub(super) fn is_of_server(
+    verifier: Arc<WebPkiServerVerifier>,
     chain: &[CertificateDer<'_>],
 ) -> bool {
     let any_name = Ipv4Addr::LOCALHOST.into();
     chain.split_first().is_some_and(|(leaf, intermediates)| {
-        SkipHostnameVerification(servers)
+        SkipHostnameVerification(verifier)
             .verify_server_cert(leaf, intermediates, &any_name, &[], UnixTime::now())
             .is_ok()
     })
 }
 
+/// Loads the client side, for outgoing connections.
 pub(super) fn client(
     settings: &TlsSettings,
 ) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
     let identity = identity(&settings.client, &CLIENT_KEYS, &provider())?;
+
     let trust = if settings.client.verifies_peer {
         let path = settings
             .client
@@ -172,27 +200,30 @@ pub(super) fn client(
     } else {
         None
     };
+
     client_with(restricted_provider(settings)?, identity, trust)
 }
 
-/// The same without files: the texts are in PEM format.
+/// Like [`client`], but from PEM texts in memory.
 pub(super) fn client_from_pem(
-    texts: &ClientTlsPemBundle,
+    bundle: &ClientTlsPemBundle,
 ) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
-    let certificate = Path::new("tls.crt");
-    let key = Path::new("tls.key");
-    let chain = parse_certificates(certificate, texts.certificate.as_bytes())?;
-    let key_text = texts.key.as_bytes();
+    // These paths only name the texts in error messages.
+    let certificate_path = Path::new("tls.crt");
+    let key_path = Path::new("tls.key");
+    let chain = parse_certificates(certificate_path, bundle.certificate.as_bytes())?;
+    let key_text = bundle.key.as_bytes();
     let identity = parse_identity(
         chain,
-        certificate,
+        certificate_path,
         key_text,
         "",
-        key,
+        key_path,
         &CLIENT_KEYS,
         &provider(),
     )?;
-    let trust = match &texts.ca_certificate {
+
+    let trust = match &bundle.ca_certificate {
         Some(text) => {
             let path = Path::new("ca.crt");
             Some((parse_roots(path, text.as_bytes())?, path))
@@ -202,33 +233,31 @@ pub(super) fn client_from_pem(
     client_with(provider(), Some(identity), trust)
 }
 
-/// Checks that servers which share this certificate, key and authority accept each other at `now`
-/// (seconds since 1970). Each of them is both a server and a client.
+/// Checks that servers that share this certificate, key and CA accept each other at `now` (seconds
+/// since 1970). Each of them is both a server and a client.
 ///
 /// # Errors
 ///
 /// If the bundle is unusable, or the certificate is not valid for both roles at `now`.
-pub fn verify_mutual(texts: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSetupError> {
-    client_from_pem(texts)?;
-    let path = Path::new("tls.crt");
+pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSetupError> {
+    client_from_pem(bundle)?;
+
+    let certificate_path = Path::new("tls.crt");
     let ca_path = Path::new("ca.crt");
-    let chain = parse_certificates(path, texts.certificate.as_bytes())?;
-    let roots = parse_roots(
-        ca_path,
-        texts
-            .ca_certificate
-            .as_deref()
-            .unwrap_or_default()
-            .as_bytes(),
-    )?;
-    let servers = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider())
+    let chain = parse_certificates(certificate_path, bundle.certificate.as_bytes())?;
+    let ca_text = bundle.ca_certificate.as_deref().unwrap_or_default();
+    let roots = parse_roots(ca_path, ca_text.as_bytes())?;
+
+    let server_verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider())
+            .build()
+            .map_err(|error| unusable(ca_path, error))?;
+    let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .build()
         .map_err(|error| unusable(ca_path, error))?;
-    let clients = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .build()
-        .map_err(|error| unusable(ca_path, error))?;
+
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now.try_into().unwrap_or(0)));
-    SkipHostnameVerification(servers)
+    SkipHostnameVerification(server_verifier)
         .verify_server_cert(
             &chain[0],
             &chain[1..],
@@ -236,21 +265,24 @@ pub fn verify_mutual(texts: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSetu
             &[],
             now,
         )
-        .and_then(|_| clients.verify_client_cert(&chain[0], &chain[1..], now))
+        .and_then(|_| client_verifier.verify_client_cert(&chain[0], &chain[1..], now))
         .map(drop)
         .map_err(|error| match error {
-            // These messages contain the current time, so a status with them would never settle.
+            // These errors contain the current time, so a status that quoted them would never stop
+            // changing.
             RustlsError::InvalidCertificate(
                 CertificateError::ExpiredContext { .. }
                 | CertificateError::NotValidYetContext { .. },
-            ) => unusable(path, "it has expired or is not valid yet"),
+            ) => unusable(certificate_path, "it has expired or is not valid yet"),
             error => unusable(
-                path,
+                certificate_path,
                 format!("ca.crt must sign it for server and client authentication: {error}"),
             ),
         })
 }
 
+/// Builds a client side. `trust` holds the CA certificates and their path for error messages;
+/// without it, every server is accepted.
 fn client_with(
     provider: Arc<CryptoProvider>,
     identity: Option<CertifiedKey>,
@@ -258,11 +290,11 @@ fn client_with(
 ) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         Some((roots, path)) => {
-            let verifier =
-                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
-            Arc::new(SkipHostnameVerification(
-                verifier.build().map_err(|error| unusable(path, error))?,
-            ))
+            let chain_verifier =
+                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider))
+                    .build()
+                    .map_err(|error| unusable(path, error))?;
+            Arc::new(SkipHostnameVerification(chain_verifier))
         }
         None => Arc::new(NoCertVerification {
             schemes: schemes(&provider),
@@ -273,6 +305,7 @@ fn client_with(
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
+
     let leaf = identity.as_ref().and_then(|identity| identity.cert.first());
     let expires = leaf.and_then(|leaf| not_after(leaf));
     let config = match identity {
@@ -294,7 +327,7 @@ pub(super) fn expires_in(text: &str) -> Option<i64> {
     not_after(&first)
 }
 
-/// The names of the settings of one side, for errors.
+/// The names of the server's or the client's settings, for error messages.
 struct TlsSettingNames {
     key: &'static str,
     password: &'static str,
@@ -333,26 +366,27 @@ fn certificates(path: &PathBuf) -> Result<Vec<CertificateDer<'static>>, TlsSetup
     parse_certificates(path, &read(path)?)
 }
 
-/// `path` is for errors.
+/// Parses one or more PEM certificates. `path` is used only in error messages.
 fn parse_certificates(
     path: &Path,
     text: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, TlsSetupError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    match found {
-        Ok(found) if !found.is_empty() => Ok(found),
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
+    match parsed {
+        Ok(chain) if !chain.is_empty() => Ok(chain),
         Ok(_) => Err(unusable(path, "expected a certificate in PEM format")),
         Err(error) => Err(unusable(path, error)),
     }
 }
 
 fn roots(path: &PathBuf, extra: Option<&PathBuf>) -> Result<Arc<RootCertStore>, TlsSetupError> {
-    let mut all = RootCertStore::empty();
+    let mut store = RootCertStore::empty();
     for path in std::iter::once(path).chain(extra) {
-        all.roots
+        store
+            .roots
             .extend_from_slice(&parse_roots(path, &read(path)?)?.roots);
     }
-    Ok(Arc::new(all))
+    Ok(Arc::new(store))
 }
 
 fn parse_roots(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, TlsSetupError> {
@@ -365,98 +399,133 @@ fn parse_roots(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, TlsSetupE
     Ok(Arc::new(roots))
 }
 
-/// The certificate and key of one side, if it has them.
+/// Loads the certificate and key of the server or the client side, if they are configured.
 fn identity(
     files: &TlsCertificateSettings,
-    keys: &TlsSettingNames,
+    setting_names: &TlsSettingNames,
     provider: &CryptoProvider,
 ) -> Result<Option<CertifiedKey>, TlsSetupError> {
     let (certificate, key) = match (&files.certificate, &files.key) {
         (None, None) => return Ok(None),
         (Some(certificate), Some(key)) => (certificate, key),
-        (None, Some(_)) => return Err(TlsSetupError::Missing(keys.certificate, keys.key)),
-        (Some(_), None) => return Err(TlsSetupError::Missing(keys.key, keys.certificate)),
+        (None, Some(_)) => {
+            return Err(TlsSetupError::Missing(
+                setting_names.certificate,
+                setting_names.key,
+            ));
+        }
+        (Some(_), None) => {
+            return Err(TlsSetupError::Missing(
+                setting_names.key,
+                setting_names.certificate,
+            ));
+        }
     };
+
     let chain = certificates(certificate)?;
-    let text = read(key)?;
+    let key_text = read(key)?;
     parse_identity(
         chain,
         certificate,
-        &text,
+        &key_text,
         &files.key_password.0,
         key,
-        keys,
+        setting_names,
         provider,
     )
     .map(Some)
 }
 
-/// The paths are for errors.
+/// Parses the private key in `key_text`, and checks that it belongs to `chain`. The paths are used
+/// only in error messages.
 fn parse_identity(
     chain: Vec<CertificateDer<'static>>,
-    certificate: &Path,
-    text: &[u8],
+    certificate_path: &Path,
+    key_text: &[u8],
     password: &str,
-    key: &Path,
-    keys: &TlsSettingNames,
+    key_path: &Path,
+    setting_names: &TlsSettingNames,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsSetupError> {
     // `BEGIN ENCRYPTED PRIVATE KEY`, or `Proc-Type: 4,ENCRYPTED` in an older format.
-    let secret = if text.windows(9).any(|word| word == b"ENCRYPTED") {
-        encrypted_key::decrypt(text, password).ok_or_else(|| TlsSetupError::Encrypted {
-            path: key.to_owned(),
-            key: keys.key,
-            password: keys.password,
+    let key_der = if key_text.windows(9).any(|word| word == b"ENCRYPTED") {
+        encrypted_key::decrypt(key_text, password).ok_or_else(|| TlsSetupError::Encrypted {
+            path: key_path.to_owned(),
+            key: setting_names.key,
+            password: setting_names.password,
         })?
     } else {
-        PrivateKeyDer::from_pem_slice(text)
-            .map_err(|_| unusable(key, "expected a private key in PEM format"))?
+        PrivateKeyDer::from_pem_slice(key_text)
+            .map_err(|_| unusable(key_path, "expected a private key in PEM format"))?
     };
-    let secret = provider.key_provider.load_private_key(secret);
-    let identity = CertifiedKey::new(chain, secret.map_err(|error| unusable(key, error))?);
+
+    let signing_key = provider
+        .key_provider
+        .load_private_key(key_der)
+        .map_err(|error| unusable(key_path, error))?;
+    let identity = CertifiedKey::new(chain, signing_key);
     match identity.keys_match() {
         Err(RustlsError::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(unusable(
-            key,
+            key_path,
             format!(
                 "does not belong to the certificate {}",
-                certificate.display()
+                certificate_path.display()
             ),
         )),
-        // Upstream's guide makes certificates of version 1. The library cannot compare these, but
-        // clients accept them.
+        // Upstream's guide creates X.509 version 1 certificates. rustls cannot compare their keys,
+        // but clients accept them.
         _ => Ok(identity),
     }
 }
 
-/// A new certificate that only encrypts: nobody can check it.
+/// Generates a self-signed certificate. It provides only encryption, because nobody can verify it.
 fn self_signed_certificate(provider: &CryptoProvider) -> Result<CertifiedKey, TlsSetupError> {
-    let failed = |error: rcgen::Error| RustlsError::General(error.to_string());
+    let to_tls_error = |error: rcgen::Error| RustlsError::General(error.to_string());
     // rcgen defaults to P-384, which makes every start and every handshake much slower.
-    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(to_tls_error)?;
     let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])
         .and_then(|parameters| parameters.self_signed(&key))
-        .map_err(failed)?;
-    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let key = provider.key_provider.load_private_key(key.into())?;
-    Ok(CertifiedKey::new(vec![certificate.der().clone()], key))
+        .map_err(to_tls_error)?;
+
+    let key_der = PrivatePkcs8KeyDer::from(key.serialize_der());
+    let signing_key = provider.key_provider.load_private_key(key_der.into())?;
+    Ok(CertifiedKey::new(
+        vec![certificate.der().clone()],
+        signing_key,
+    ))
 }
 
 /// When a certificate expires, in seconds since 1970.
 fn not_after(certificate: &[u8]) -> Option<i64> {
-    let end = yasna::parse_der(certificate, |reader| {
+    let encoded = not_after_der(certificate)?;
+
+    // X.509 encodes dates before 2050 as `UTCTime`, and later ones as `GeneralizedTime`.
+    if let Ok(time) = yasna::parse_der(&encoded, |reader| reader.read_utctime()) {
+        return Some(time.datetime().unix_timestamp());
+    }
+    let time = yasna::parse_der(&encoded, |reader| reader.read_generalized_time()).ok()?;
+    Some(time.datetime().unix_timestamp())
+}
+
+/// Extracts the DER encoding of a certificate's `notAfter` field.
+fn not_after_der(certificate: &[u8]) -> Option<Vec<u8>> {
+    yasna::parse_der(certificate, |reader| {
         reader.read_sequence(|outer| {
             let end = outer.next().read_sequence(|body| {
+                // Skip the version, the serial number, the algorithm and the issuer.
                 let version = yasna::Tag::context(0);
                 body.read_optional(|reader| reader.read_tagged(version, |v| v.read_i64()))?;
-                // Serial number, algorithm, issuer.
                 for _ in 0..3 {
                     body.next().read_der()?;
                 }
+
                 let end = body.next().read_sequence(|validity| {
                     validity.next().read_der()?;
                     validity.next().read_der()
                 })?;
-                // Subject, key, and up to three optional fields.
+
+                // The parser requires that a sequence is read to its end: the subject, the key,
+                // and up to three optional fields.
                 for _ in 0..2 {
                     body.next().read_der()?;
                 }
@@ -465,21 +534,15 @@ fn not_after(certificate: &[u8]) -> Option<i64> {
                 }
                 Ok(end)
             })?;
+
+            // Skip the signature algorithm and the signature.
             for _ in 0..2 {
                 outer.next().read_der()?;
             }
             Ok(end)
         })
-    });
-    let end = end.ok()?;
-    let short = yasna::parse_der(&end, |reader| reader.read_utctime());
-    match short {
-        Ok(time) => Some(time.datetime().unix_timestamp()),
-        Err(_) => {
-            let long = yasna::parse_der(&end, |reader| reader.read_generalized_time());
-            Some(long.ok()?.datetime().unix_timestamp())
-        }
-    }
+    })
+    .ok()
 }
 
 fn schemes(provider: &CryptoProvider) -> Vec<SignatureScheme> {
@@ -506,7 +569,7 @@ impl ServerCertVerifier for SkipHostnameVerification {
             self.0
                 .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         match verified {
-            // The name is compared last, when everything else is right.
+            // rustls checks the name last, so everything else is valid.
             Err(RustlsError::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(ServerCertVerified::assertion()),
@@ -537,8 +600,8 @@ impl ServerCertVerifier for SkipHostnameVerification {
     }
 }
 
-/// Accepts every certificate, as Apache's clients and servers do unless they are told to check
-/// them.
+/// Accepts every certificate, as Apache's clients and servers do unless they are configured to
+/// verify certificates.
 #[derive(Debug)]
 struct NoCertVerification {
     schemes: Vec<SignatureScheme>,

@@ -12,7 +12,8 @@ const SHA1_RC4_128: &[u64] = &[1, 2, 840, 113_549, 1, 12, 1, 1];
 const RC4_KEY_BYTES: usize = 16;
 const SHA1_BLOCK_BYTES: usize = 64;
 
-/// The key in a PEM text; `None` if the password is wrong, or the format is another one.
+/// Decrypts the private key in a PEM text. Returns `None` if the password is wrong or the format is
+/// not supported.
 pub(super) fn decrypt(pem: &[u8], password: &str) -> Option<PrivateKeyDer<'static>> {
     let pem = String::from_utf8_lossy(pem);
     let (_, rest) = pem.split_once("-----BEGIN ENCRYPTED PRIVATE KEY-----")?;
@@ -21,6 +22,7 @@ pub(super) fn decrypt(pem: &[u8], password: &str) -> Option<PrivateKeyDer<'stati
         reader.read_sequence(|info| Ok((info.next().read_der()?, info.next().read_bytes()?)))
     })
     .ok()?;
+
     match rc4_parameters(&algorithm) {
         Some((salt, iterations)) => Rc4::new_from_slice(&rc4_key(password, &salt, iterations))
             .ok()?
@@ -32,7 +34,8 @@ pub(super) fn decrypt(pem: &[u8], password: &str) -> Option<PrivateKeyDer<'stati
                 .ok()?
         }
     }
-    // RC4 does not notice a wrong password.
+
+    // RC4 does not detect a wrong password, so check that the result is valid DER.
     yasna::parse_der(&key, |reader| reader.read_der()).ok()?;
     Some(PrivatePkcs8KeyDer::from(key).into())
 }
@@ -60,6 +63,7 @@ fn rc4_key(password: &str, salt: &[u8], iterations: u32) -> Vec<u8> {
         .chain([0])
         .flat_map(u16::to_be_bytes)
         .collect();
+
     let mut bytes = vec![PURPOSE_KEY; SHA1_BLOCK_BYTES];
     for part in [salt, &password] {
         bytes.extend(
@@ -68,6 +72,7 @@ fn rc4_key(password: &str, salt: &[u8], iterations: u32) -> Vec<u8> {
                 .take(part.len().next_multiple_of(SHA1_BLOCK_BYTES)),
         );
     }
+
     for _ in 0..iterations {
         bytes = Sha1::digest(&bytes).to_vec();
     }

@@ -1,18 +1,18 @@
-//! The settings of TLS with upstream's names (`TlsSystemConfig`). People have them in a file of
-//! their own, and as options of the JVM.
+//! The TLS settings, with upstream's names (`TlsSystemConfig`). They come from a separate file and
+//! from JVM-style `-D` options.
 
 use std::path::{Path, PathBuf};
 
 use config::key::RedactedString;
 use config::properties::{self, Properties, PropertiesParseError};
 
-/// The file that is read if no other one is named, as for Apache's servers.
+/// The file that is read if none is specified, as for Apache's servers.
 const DEFAULT_FILE: &str = "/etc/rocketmq/tls.properties";
-/// The option that names another one.
+/// The option that specifies the settings file.
 const FILE_KEY: &str = "tls.config.file";
 
-/// Checks that no option turns off if the file has them. In upstream the file wins for these keys
-/// (`TlsHelper.extractTlsConfigFromFile`).
+/// Security checks, each with the value that enables it. If the file enables one, no option can
+/// disable it. In upstream, the file wins for these keys (`TlsHelper.extractTlsConfigFromFile`).
 const CHECKS: [(&str, &str); 4] = [
     ("tls.test.mode.enable", "false"),
     ("tls.server.need.client.auth", "require"),
@@ -44,12 +44,12 @@ const KEYS: [&str; 19] = [
 /// Which connections a server accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TlsMode {
-    /// Only those without TLS.
+    /// Only plaintext connections.
     Disabled,
-    /// Both kinds.
+    /// Both plaintext and TLS connections.
     #[default]
     Permissive,
-    /// Only those with TLS.
+    /// Only TLS connections.
     Enforcing,
 }
 
@@ -65,18 +65,19 @@ pub enum ClientAuth {
     Require,
 }
 
-/// The files of one side.
+/// The certificate files of the server or the client side.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsCertificateSettings {
     /// The certificate's private key in PEM format.
     pub key: Option<PathBuf>,
-    /// The password of that key, if it is encrypted.
+    /// The password of the private key, if it is encrypted.
     pub key_password: RedactedString,
     /// The certificate chain in PEM format, leaf first.
     pub certificate: Option<PathBuf>,
     /// Certificates of the authorities that sign certificates of the other side.
     pub trusted_ca_file: Option<PathBuf>,
-    /// More of them, while one authority replaces another (RocketCluster's own key).
+    /// Additional CA certificates to trust while one CA replaces another. This setting is specific
+    /// to RocketCluster.
     pub extra_trusted_ca_file: Option<PathBuf>,
     /// Whether certificates of the other side are checked.
     pub verifies_peer: bool,
@@ -103,12 +104,13 @@ pub struct TlsSettings {
     pub mode: TlsMode,
     /// Connections to other servers use TLS.
     pub connects_with_tls: bool,
-    /// A server makes a certificate of its own, which no client can check.
+    /// The server generates a self-signed certificate, which no client can verify.
     pub test_mode: bool,
     /// Whether clients need a certificate (`tls.server.need.client.auth`).
     pub client_auth: ClientAuth,
-    /// Whether other servers need a certificate, even if clients need none: slaves, members of a
-    /// group, and brokers that register with a name server (RocketCluster's own key).
+    /// Whether other servers need a certificate even if clients do not. This applies to slaves,
+    /// members of a replica group, and brokers that register with a name server. This setting is
+    /// specific to RocketCluster.
     pub requires_cert_from_servers: bool,
     /// The permitted versions, such as `TLSv1.3`. Empty for both 1.2 and 1.3.
     pub protocols: Vec<String>,
@@ -141,7 +143,7 @@ pub enum TlsSetupError {
         #[source]
         source: PropertiesParseError,
     },
-    /// A key does not accept its value.
+    /// A setting has an invalid value.
     #[error("{from}: {key}={value}: expected {expected}")]
     Value {
         /// Where the setting came from.
@@ -186,7 +188,7 @@ pub enum TlsSetupError {
     Setup(#[from] tokio_rustls::rustls::Error),
 }
 
-/// A value, and where it was written.
+/// A setting that is not parsed yet, and where it came from.
 struct RawTlsSetting {
     key: String,
     value: String,
@@ -203,12 +205,42 @@ impl RawTlsSetting {
         }
     }
 
-    /// Java reads everything but `true` as false. A mistyped value would then switch a check off.
+    /// Parses a boolean strictly. Java reads everything but `true` as false, so a typo would
+    /// silently disable a check.
     fn parse_bool(&self) -> Result<bool, TlsSetupError> {
         match self.value.to_ascii_lowercase().as_str() {
             "true" => Ok(true),
             "false" => Ok(false),
             _ => Err(self.invalid_value("true or false")),
+        }
+    }
+
+    fn parse_mode(&self) -> Result<TlsMode, TlsSetupError> {
+        match self.value.to_ascii_lowercase().as_str() {
+            "disabled" => Ok(TlsMode::Disabled),
+            "permissive" => Ok(TlsMode::Permissive),
+            "enforcing" => Ok(TlsMode::Enforcing),
+            _ => Err(self.invalid_value("disabled, permissive or enforcing")),
+        }
+    }
+
+    fn parse_client_auth(&self) -> Result<ClientAuth, TlsSetupError> {
+        match self.value.to_ascii_lowercase().as_str() {
+            "none" => Ok(ClientAuth::None),
+            "optional" => Ok(ClientAuth::Optional),
+            "require" => Ok(ClientAuth::Require),
+            _ => Err(self.invalid_value("none, optional or require")),
+        }
+    }
+
+    /// The warning for an unknown key, with a similar known key if there is one.
+    fn unknown_key_warning(&self) -> String {
+        let Self { key, origin, .. } = self;
+        match properties::suggest_key(key, KEYS) {
+            Some(suggestion) => {
+                format!("{origin}: {key}: unknown key, ignored; did you mean {suggestion}?")
+            }
+            None => format!("{origin}: {key}: unknown key, ignored"),
         }
     }
 
@@ -226,10 +258,52 @@ impl RawTlsSetting {
     }
 }
 
+/// Reads the settings in `file`, or else those in the default file if it exists.
+fn read_settings_file(file: Option<&Path>) -> Result<Vec<RawTlsSetting>, TlsSetupError> {
+    let path = file.unwrap_or(Path::new(DEFAULT_FILE));
+    let text = match std::fs::read(path) {
+        Ok(text) => text,
+        Err(error) if file.is_none() && error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        Err(source) => {
+            return Err(TlsSetupError::Read {
+                path: path.to_owned(),
+                source,
+            });
+        }
+    };
+
+    let properties = Properties::parse(&text).map_err(|source| TlsSetupError::Syntax {
+        path: path.to_owned(),
+        source,
+    })?;
+    let raw_settings = properties.iter().map(|property| RawTlsSetting {
+        key: property.key.clone(),
+        value: property.value.trim().to_owned(),
+        origin: format!("{}:{}", path.display(), property.line),
+    });
+    Ok(raw_settings.collect())
+}
+
+/// Returns the keys of the [`CHECKS`] that `file_settings` enables.
+fn enabled_checks(file_settings: &[RawTlsSetting]) -> Vec<&'static str> {
+    CHECKS
+        .iter()
+        .filter(|(key, enabling_value)| {
+            file_settings
+                .iter()
+                .rfind(|setting| setting.key == *key)
+                .is_some_and(|setting| setting.value.eq_ignore_ascii_case(enabling_value))
+        })
+        .map(|(key, _)| *key)
+        .collect()
+}
+
 impl TlsSettings {
-    /// Reads the file, then `options` (system properties). They win, but turn off no check of the
-    /// file. Without a file, upstream's default file is read if it exists.
-    /// Also returns warnings for the user.
+    /// Reads the settings from `file` and `options` (system properties), and returns them with
+    /// warnings for the user.
+    ///
+    /// Options override the file, but cannot disable a security check that the file enables. If no
+    /// file is specified, upstream's default file is read if it exists.
     ///
     /// # Errors
     ///
@@ -238,125 +312,90 @@ impl TlsSettings {
         file: Option<&Path>,
         options: &[(String, String)],
     ) -> Result<(Self, Vec<String>), TlsSetupError> {
-        let named = options.iter().rfind(|(key, _)| key == FILE_KEY);
-        let named = named.map(|(_, value)| Path::new(value)).or(file);
-        let path = named.unwrap_or(Path::new(DEFAULT_FILE));
-        let text = match std::fs::read(path) {
-            Ok(text) => text,
-            Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => {
-                Vec::new()
-            }
-            Err(source) => {
-                return Err(TlsSetupError::Read {
-                    path: path.to_owned(),
-                    source,
+        let file_option = options
+            .iter()
+            .rfind(|(key, _)| key == FILE_KEY)
+            .map(|(_, value)| Path::new(value));
+        let mut raw_settings = read_settings_file(file_option.or(file))?;
+
+        // Later settings override earlier ones.
+        let protected_keys = enabled_checks(&raw_settings);
+        for (key, value) in options {
+            if !protected_keys.iter().any(|protected| key == protected) {
+                raw_settings.push(RawTlsSetting {
+                    key: key.clone(),
+                    value: value.trim().to_owned(),
+                    origin: "option -D".to_owned(),
                 });
             }
-        };
-        let properties = Properties::parse(&text).map_err(|source| TlsSetupError::Syntax {
-            path: path.to_owned(),
-            source,
-        })?;
-        let mut written: Vec<RawTlsSetting> = properties
-            .iter()
-            .map(|property| RawTlsSetting {
-                key: property.key.clone(),
-                value: property.value.trim().to_owned(),
-                origin: format!("{}:{}", path.display(), property.line),
-            })
-            .collect();
-        let checks: Vec<&str> = CHECKS
-            .iter()
-            .filter(|(key, on)| {
-                written
-                    .iter()
-                    .rfind(|line| line.key == *key)
-                    .is_some_and(|line| line.value.eq_ignore_ascii_case(on))
-            })
-            .map(|(key, _)| *key)
-            .collect();
-        let options = options.iter().filter(|(key, _)| !checks.contains(&&**key));
-        written.extend(options.map(|(key, value)| RawTlsSetting {
-            key: key.clone(),
-            value: value.trim().to_owned(),
-            origin: "option -D".to_owned(),
-        }));
-        Self::of(&written)
+        }
+
+        Self::parse(&raw_settings)
     }
 
-    fn of(written: &[RawTlsSetting]) -> Result<(Self, Vec<String>), TlsSetupError> {
+    /// Applies the raw settings in order, fills in the defaults, and collects warnings.
+    fn parse(raw_settings: &[RawTlsSetting]) -> Result<(Self, Vec<String>), TlsSetupError> {
         let mut settings = Self::default();
         let mut warnings = Vec::new();
-        let mut connect = None;
+
+        // The defaults of these three depend on other settings, so they are resolved afterwards.
+        let mut connects_with_tls = None;
         let mut test_mode = None;
         let mut client_auth = None;
-        for value in written {
-            match value.key.as_str() {
-                "tls.server.mode" => {
-                    settings.mode = match value.value.to_ascii_lowercase().as_str() {
-                        "disabled" => TlsMode::Disabled,
-                        "permissive" => TlsMode::Permissive,
-                        "enforcing" => TlsMode::Enforcing,
-                        _ => return Err(value.invalid_value("disabled, permissive or enforcing")),
-                    }
-                }
-                "tls.enable" => connect = Some(value.parse_bool()?),
-                "tls.server.authPeers" => {
-                    settings.requires_cert_from_servers = value.parse_bool()?
-                }
-                "tls.test.mode.enable" => test_mode = Some(value.parse_bool()?),
-                "tls.server.need.client.auth" => {
-                    client_auth = Some(match value.value.to_ascii_lowercase().as_str() {
-                        "none" => ClientAuth::None,
-                        "optional" => ClientAuth::Optional,
-                        "require" => ClientAuth::Require,
-                        _ => return Err(value.invalid_value("none, optional or require")),
-                    });
-                }
-                "tls.server.keyPath" => settings.server.key = value.path(),
-                "tls.server.certPath" => settings.server.certificate = value.path(),
-                "tls.server.trustCertPath" => settings.server.trusted_ca_file = value.path(),
-                "tls.server.authClient" => settings.server.verifies_peer = value.parse_bool()?,
-                "tls.client.keyPath" => settings.client.key = value.path(),
-                "tls.client.certPath" => settings.client.certificate = value.path(),
-                "tls.client.trustCertPath" => settings.client.trusted_ca_file = value.path(),
-                "tls.client.authServer" => settings.client.verifies_peer = value.parse_bool()?,
+
+        for raw in raw_settings {
+            match raw.key.as_str() {
+                "tls.server.mode" => settings.mode = raw.parse_mode()?,
+                "tls.enable" => connects_with_tls = Some(raw.parse_bool()?),
+                "tls.server.authPeers" => settings.requires_cert_from_servers = raw.parse_bool()?,
+                "tls.test.mode.enable" => test_mode = Some(raw.parse_bool()?),
+                "tls.server.need.client.auth" => client_auth = Some(raw.parse_client_auth()?),
+                "tls.server.keyPath" => settings.server.key = raw.path(),
+                "tls.server.certPath" => settings.server.certificate = raw.path(),
+                "tls.server.trustCertPath" => settings.server.trusted_ca_file = raw.path(),
+                "tls.server.authClient" => settings.server.verifies_peer = raw.parse_bool()?,
+                "tls.client.keyPath" => settings.client.key = raw.path(),
+                "tls.client.certPath" => settings.client.certificate = raw.path(),
+                "tls.client.trustCertPath" => settings.client.trusted_ca_file = raw.path(),
+                "tls.client.authServer" => settings.client.verifies_peer = raw.parse_bool()?,
                 "tls.extraTrustCertPath" => {
-                    settings.server.extra_trusted_ca_file = value.path();
-                    settings.client.extra_trusted_ca_file = value.path();
+                    settings.server.extra_trusted_ca_file = raw.path();
+                    settings.client.extra_trusted_ca_file = raw.path();
                 }
-                "tls.server.keyPassword" => settings.server.key_password.0.clone_from(&value.value),
-                "tls.client.keyPassword" => settings.client.key_password.0.clone_from(&value.value),
+                "tls.server.keyPassword" => settings.server.key_password.0.clone_from(&raw.value),
+                "tls.client.keyPassword" => settings.client.key_password.0.clone_from(&raw.value),
                 FILE_KEY => {}
-                "tls.protocols" => settings.protocols = value.list(),
-                "tls.ciphers" => settings.ciphers = value.list(),
-                key => warnings.push(match properties::suggest_key(key, KEYS) {
-                    Some(near) => format!(
-                        "{}: {key}: unknown key, ignored; did you mean {near}?",
-                        value.origin
-                    ),
-                    None => format!("{}: {key}: unknown key, ignored", value.origin),
-                }),
+                "tls.protocols" => settings.protocols = raw.list(),
+                "tls.ciphers" => settings.ciphers = raw.list(),
+                _ => warnings.push(raw.unknown_key_warning()),
             }
         }
+
         if settings.requires_cert_from_servers && settings.mode == TlsMode::Disabled {
             return Err(TlsSetupError::Missing(
                 "tls.server.mode=permissive or enforcing",
                 "tls.server.authPeers=true",
             ));
         }
-        // As upstream's `BrokerStartup`.
-        settings.connects_with_tls = connect.unwrap_or(settings.mode == TlsMode::Enforcing);
-        // Upstream makes its own certificate unless it is told not to, even if there are others.
-        let given = settings.server.key.is_some() || settings.server.certificate.is_some();
-        settings.test_mode = test_mode.unwrap_or(!given);
-        // Whoever wants clients to be checked wants their certificates.
-        let wanted = if settings.server.verifies_peer {
+
+        // The same default as in upstream's `BrokerStartup`.
+        settings.connects_with_tls =
+            connects_with_tls.unwrap_or(settings.mode == TlsMode::Enforcing);
+
+        // Unlike upstream, which generates a certificate unless test mode is disabled explicitly,
+        // use the certificate files if they are configured.
+        let has_certificate_files =
+            settings.server.key.is_some() || settings.server.certificate.is_some();
+        settings.test_mode = test_mode.unwrap_or(!has_certificate_files);
+
+        // Verifying clients implies requiring their certificates.
+        let default_client_auth = if settings.server.verifies_peer {
             ClientAuth::Require
         } else {
             ClientAuth::None
         };
-        settings.client_auth = client_auth.unwrap_or(wanted);
+        settings.client_auth = client_auth.unwrap_or(default_client_auth);
+
         if settings.client_auth != ClientAuth::None && !settings.server.verifies_peer {
             warnings.push(
                 "clients are asked for a certificate, but every certificate is accepted: set tls.server.authClient=true to check them".to_owned(),

@@ -8,8 +8,8 @@ use std::time::Duration;
 use runtime::net::TcpStream;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
-/// The socket below TLS. rustls always writes a list of records, mostly with one entry. The kernel
-/// sends one record with less work than a list.
+/// The socket below TLS. rustls always uses vectored writes, mostly with a single record. This
+/// wrapper turns those into plain writes, which cost the kernel less.
 pub(super) struct TcpStreamUnderTls(pub(super) TcpStream);
 
 impl AsyncRead for TcpStreamUnderTls {
@@ -55,8 +55,8 @@ impl AsyncWrite for TcpStreamUnderTls {
     }
 }
 
-/// An encrypted connection. What was written also leaves while the owner only reads, so nobody has
-/// to flush it.
+/// An encrypted connection. Buffered output is also flushed while the owner only reads, so the
+/// owner need not flush it.
 pub struct AutoFlushTlsStream {
     stream: tokio_rustls::TlsStream<TcpStreamUnderTls>,
     unflushed: bool,
@@ -71,14 +71,14 @@ impl AutoFlushTlsStream {
         Self {
             stream,
             has_peer_certificate,
-            // The last part of a handshake may not have left yet.
+            // The last part of the handshake may still be buffered.
             unflushed: true,
         }
     }
 
-    /// Sends what is left, and tells the peer that nothing follows.
+    /// Flushes buffered output and shuts down the write side, taking at most `limit`.
     pub async fn close(&mut self, limit: Duration) {
-        // If the peer is gone already, there is nobody to tell.
+        // An error only means that the peer is already gone.
         let _ = tokio::time::timeout(limit, self.stream.shutdown()).await;
     }
 }
@@ -182,7 +182,7 @@ impl AsyncWrite for MaybeTlsStream {
         }
     }
 
-    /// HTTP/2 then writes the head and the data of a frame with one call.
+    /// Vectored writes let HTTP/2 send the header and the data of a frame in one system call.
     fn is_write_vectored(&self) -> bool {
         matches!(self, Self::Plain(_))
     }

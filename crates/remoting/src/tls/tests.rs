@@ -12,7 +12,7 @@ use crate::{ClientConfig, RemotingClient, RemotingService, ServerConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns each body as it is.
+/// Echoes each request body.
 struct TlsEchoService;
 
 impl RemotingService for TlsEchoService {
@@ -30,7 +30,7 @@ impl RemotingService for TlsEchoService {
     }
 }
 
-/// An authority, and the certificates that it signs.
+/// A certificate authority that signs test certificates.
 struct TestCa {
     certificate: rcgen::Certificate,
     issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
@@ -49,8 +49,8 @@ impl TestCa {
         }
     }
 
-    /// Writes `NAME.pem` and `NAME.key`, and `ca.pem`. The certificate expires at the beginning of
-    /// the year. That of `application` is only for clients.
+    /// Writes `NAME.pem`, `NAME.key` and `ca.pem`. The certificate expires at the start of the year
+    /// `expires`. The certificate named `application` is valid only for clients.
     fn sign(&self, directory: &Path, name: &str, expires: i32) {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
@@ -65,7 +65,7 @@ impl TestCa {
     }
 }
 
-/// Settings as people write them. `@` stands for the directory.
+/// Parses settings as users write them. `@` stands for the directory.
 fn settings(directory: &Path, text: &str) -> TlsSettings {
     let path = directory.join("tls.properties");
     fs::write(&path, text.replace('@', &directory.to_string_lossy())).unwrap();
@@ -103,7 +103,7 @@ fn client_with(directory: &Path, text: &str) -> RemotingClient {
     ))
 }
 
-/// Whether a body of this size comes back.
+/// Whether the server echoes a body of this size.
 async fn echoes(client: &RemotingClient, address: &str, size: usize) -> bool {
     let body = vec![7; size];
     let request = RemotingCommand::request(10).with_body(body.clone());
@@ -262,7 +262,7 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
         let (_connection, accepted) = tokio::join!(connect, accept);
         assert_eq!(accepted, welcome);
 
-        // A port for clients knows who is a server.
+        // Even a client port recognizes which peers are servers.
         let connect = async {
             let stream = TcpStream::connect(address.parse().unwrap()).await.unwrap();
             let mut stream = side.connect(&address, stream).await.unwrap();
@@ -292,7 +292,7 @@ async fn new_certificates_are_used_while_connections_live() {
     let connection = before.connection(&address).await.unwrap().id();
     assert!(!tls.refresh().unwrap(), "nothing has changed");
 
-    // Only half of the new pair is there.
+    // Only one file of the new certificate and key pair has been written.
     let key = fs::read(directory.path().join("server.key")).unwrap();
     authority.sign(directory.path(), "server", 2090);
     let new_key = fs::read(directory.path().join("server.key")).unwrap();
@@ -403,7 +403,7 @@ async fn a_broken_handshake_ends_its_connection() {
     let tls = TlsContext::for_server(TlsSettings::read(None, &[]).unwrap().0).unwrap();
     let (address, _stop) = serve(&tls).await;
     let mut stream = TcpStream::connect(address.parse().unwrap()).await.unwrap();
-    // A record of TLS with an unknown message in it.
+    // A TLS record that contains an unknown message.
     stream
         .write_all(&[HANDSHAKE, 3, 1, 0, 4, 99, 0, 0, 0])
         .await

@@ -1,4 +1,4 @@
-//! What the servers use of `tokio::runtime`, with the same meaning.
+//! The parts of `tokio::runtime` that the servers use, with the same semantics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +81,8 @@ impl Runtime {
         &self.handle
     }
 
-    /// Only for creating sockets and timers, which belong to the host in a simulation.
+    /// Enters the runtime. Use this only to create sockets and timers, which belong to the host in
+    /// a simulation.
     pub fn enter(&self) -> Option<EnterGuard<'_>> {
         self.native.as_ref().map(tokio::runtime::Runtime::enter)
     }

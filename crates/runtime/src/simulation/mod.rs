@@ -1,4 +1,4 @@
-//! Processes on hosts of `turmoil`.
+//! Simulated processes on `turmoil` hosts.
 //!
 //! `turmoil` simulates time and the network, but no threads. Here each thread and each task of a
 //! [`Process`] is a coroutine with its own stack. Where a thread would block, its coroutine is
@@ -61,22 +61,24 @@ impl Process {
         self.0.spawn(Box::pin(task))
     }
 
-    /// `SIGSTOP`: nothing of the process runs, while its host still accepts connections and data.
+    /// Simulates `SIGSTOP`: the process stops running, while its host still accepts connections and
+    /// data.
     pub fn pause(&self) {
         self.0.process.pause();
     }
 
-    /// `SIGCONT`.
+    /// Simulates `SIGCONT`.
     pub fn resume(&self) {
         self.0.process.resume();
     }
 
-    /// A firewall ends the connections to exactly these hosts, and refuses new ones to them.
+    /// Simulates a firewall that closes the connections to exactly these hosts, and refuses new
+    /// ones.
     pub fn reject(&self, peers: Vec<IpAddr>) {
         self.0.process.reject(peers);
     }
 
-    /// Each connection to exactly these hosts writes at most so many bytes per millisecond.
+    /// Limits each connection to exactly these hosts to the given number of bytes per millisecond.
     pub fn limit_bandwidth(&self, peers: BTreeMap<IpAddr, usize>) {
         *self.0.process.bandwidths.lock() = peers;
     }
@@ -86,8 +88,8 @@ impl Process {
         self.0.process.redirects.lock().insert(target, replacement);
     }
 
-    /// `SIGKILL`: the host closes the sockets, and no destructor runs. Memory and open files are
-    /// leaked, also those with a lock.
+    /// Simulates `SIGKILL`: the host closes the sockets, and no destructor runs. Memory and open
+    /// files are leaked, including locked files.
     pub fn kill(&self) {
         self.0.process.kill();
     }

@@ -1,5 +1,5 @@
-//! The unbounded channel of [`std::sync::mpsc`], with the same meaning. It suspends a simulated
-//! thread that waits.
+//! The unbounded channel of [`std::sync::mpsc`], with the same semantics. A simulated thread that
+//! waits on it is suspended.
 
 pub use std::sync::mpsc::{RecvError, RecvTimeoutError, SendError, TryRecvError};
 use std::sync::{Arc, mpsc};

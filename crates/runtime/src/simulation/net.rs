@@ -1,5 +1,5 @@
-//! The sockets of `turmoil` as descriptors of a process. Handshakes are tasks of the host, so they
-//! go on while the process is paused.
+//! Wraps `turmoil` sockets as descriptors of a process. Handshakes are tasks of the host, so they
+//! continue while the process is paused.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
@@ -19,7 +19,7 @@ use turmoil::net::{TcpListener, TcpStream};
 use super::process::{ProcessSocket, ProcessState};
 use super::scheduler::{block_on, current_process};
 
-/// With a limited bandwidth, one write takes the bytes of at most this time.
+/// With limited bandwidth, one write accepts at most as many bytes as can be sent in this time.
 const SEGMENT_MS: usize = 10;
 
 #[derive(Debug)]
@@ -94,7 +94,7 @@ impl ProcessSocket for Mutex<Option<TcpStream>> {
 pub(crate) struct SimulatedStream {
     socket: Arc<Mutex<Option<TcpStream>>>,
     process: Arc<ProcessState>,
-    /// With a limited bandwidth: until the last write has left.
+    /// With limited bandwidth, a timer that runs until the last write has been transmitted.
     transmission: Arc<Mutex<Option<Pin<Box<Sleep>>>>>,
 }
 

@@ -1,4 +1,4 @@
-//! What a kernel knows about a process.
+//! The state that a kernel keeps for a process.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 pub(crate) trait ProcessSocket: Send + Sync {
     fn close(&self);
 
-    /// Ends the connection, if this is one to `peer`.
+    /// Closes the socket if it is connected to `peer`.
     fn disconnect(&self, _peer: IpAddr) {}
 }
 
 #[derive(Debug)]
 enum RunState {
     Running,
-    /// With the tasks that were woken meanwhile.
+    /// The process is paused. Holds the tasks that were woken in the meantime.
     Paused(Vec<Waker>),
     Killed,
 }
@@ -29,7 +29,7 @@ pub(crate) struct ProcessState {
     /// Tasks that wait for a lock. They try again whenever another task has run.
     pub(super) lock_waiters: Mutex<Vec<Waker>>,
     pub(super) rejected_peers: Mutex<Vec<IpAddr>>,
-    /// By peer, in bytes per millisecond.
+    /// The bandwidth limit for each peer, in bytes per millisecond.
     pub(super) bandwidths: Mutex<BTreeMap<IpAddr, usize>>,
     pub(super) redirects: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
     state: Mutex<RunState>,

@@ -16,11 +16,11 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 use super::process::ProcessState;
 
-/// As for threads of the standard library and of tokio.
+/// The stack size of a coroutine, the same as for threads of the standard library and of tokio.
 const STACK_BYTES: usize = 2 << 20;
 /// Simulated time stands still while anything can run, so every wait lasts at least this long.
 const MIN_WAIT: Duration = Duration::from_millis(1);
-/// One of this many woken tasks lets the others run first.
+/// A woken task yields to the others first with a chance of one in this number.
 const REORDER_ODDS: u8 = 8;
 
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -56,7 +56,7 @@ pub(super) fn current_process() -> Arc<ProcessState> {
     Arc::clone(&expect_current().executor.borrow().process)
 }
 
-/// A number that no other living task or thread has.
+/// An id that is unique among the live tasks and threads.
 pub(super) fn current_id() -> Option<usize> {
     current().map(|task| Rc::as_ptr(&task).addr())
 }
@@ -65,7 +65,7 @@ pub(super) fn current_id() -> Option<usize> {
 #[derive(Debug)]
 pub(crate) struct Executor {
     pub(super) process: Arc<ProcessState>,
-    /// `None` after the shutdown.
+    /// The tasks to abort at shutdown. `None` after the shutdown.
     tasks: Mutex<Option<Vec<AbortHandle>>>,
 }
 
@@ -166,7 +166,7 @@ impl TaskContext {
         if let Poll::Ready(output) = future.poll(&mut Context::from_waker(&waker)) {
             return Some(output);
         }
-        // A poll that has blocked may have used up a wake-up that was meant for the future.
+        // A poll that blocked may have consumed a wake-up that was meant for the future.
         if self.suspensions.get() == suspensions {
             self.suspend(TaskProgress::Made);
         }
@@ -185,7 +185,8 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// The same with a time limit. Returns whether `event` has come.
+/// Blocks the current task until `event` is ready or the timeout expires. Returns whether `event`
+/// became ready.
 pub(super) fn wait(event: impl Future<Output = ()>, timeout: Duration) -> bool {
     block_on(tokio::time::timeout(timeout.max(MIN_WAIT), event)).is_ok()
 }
@@ -210,10 +211,10 @@ pub(super) fn acquire<G>(try_lock: impl Fn() -> Option<G>) -> G {
 
 /// Polls a future on a stack of its own, so that a poll may block.
 struct SimulatedTask {
-    /// `None` when it has ended. Dropping a suspended coroutine would run its destructors.
+    /// `None` once the task has ended. Dropping a suspended coroutine would run its destructors.
     running: Option<ManuallyDrop<RunningTask>>,
     thread: ThreadId,
-    /// This only finishes a task that was aborted.
+    /// Whether this value exists only to finish a task that was aborted.
     is_orphan: bool,
 }
 

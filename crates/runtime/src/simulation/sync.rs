@@ -1,4 +1,5 @@
-//! The locks of `parking_lot`, with the same meaning. They suspend a simulated thread that waits.
+//! The locks of `parking_lot`, with the same semantics. A simulated thread that waits for one is
+//! suspended.
 
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
@@ -9,7 +10,8 @@ use tokio::sync::Notify;
 
 use super::scheduler::{self, is_simulated};
 
-/// Takes a lock. It is a macro because tests are not optimized, and take many locks.
+/// Acquires a lock. This is a macro because tests are built without optimization and acquire many
+/// locks.
 macro_rules! acquire {
     ($lock:expr, $try_lock:ident, $block:ident) => {
         match $lock.$try_lock() {
@@ -64,7 +66,7 @@ impl<T> RwLock<T> {
     }
 }
 
-/// Tells simulated threads apart, which share one thread of the operating system.
+/// Distinguishes simulated threads, which all share one operating system thread.
 #[derive(Debug)]
 pub struct SimulatedThreadId;
 
