@@ -16,19 +16,22 @@ use store::{
 
 const PROPERTIES: &[u8] = b"UNIQ_KEY\x017F0000010000365700000000002F0D63\x02WAIT\x01true\x02TAGS\x01TagA\x02KEYS\x01key-17\x02";
 
+/// Appends `messages` messages from `threads` threads. Returns the elapsed seconds, and how often
+/// an append was rejected as busy.
 fn run(
     store: &MessageStore,
     threads: usize,
-    batch: usize,
+    batch_size: usize,
     body: &[u8],
     messages: usize,
 ) -> (f64, u64) {
     let host: SocketAddr = ([127, 0, 0, 1], 10911).into();
-    let begin = Instant::now();
-    let busy = std::sync::atomic::AtomicU64::new(0);
+    let started_at = Instant::now();
+    let busy_count = std::sync::atomic::AtomicU64::new(0);
+
     std::thread::scope(|scope| {
         for thread in 0..threads {
-            let busy = &busy;
+            let busy_count = &busy_count;
             scope.spawn(move || {
                 let Ok(queue) = store.queue("bench", thread as i32) else {
                     return;
@@ -48,11 +51,12 @@ fn run(
                     unique_key: "7F0000010000365700000000002F0D63",
                     keys: "key-17",
                 };
-                let batch = vec![message; batch];
+
+                let batch = vec![message; batch_size];
                 for _ in 0..messages / threads / batch.len() {
                     while let Err(error) = store.append(&batch) {
                         assert!(matches!(error, PutError::Busy(_)), "{error}");
-                        busy.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+                        busy_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                         store.drive();
                         std::thread::yield_now();
                     }
@@ -61,16 +65,20 @@ fn run(
             });
         }
     });
-    (begin.elapsed().as_secs_f64(), busy.into_inner())
+
+    (started_at.elapsed().as_secs_f64(), busy_count.into_inner())
 }
 
+/// Reads the newest 10,000 messages of queue 0. Returns how many were read, and the elapsed
+/// seconds.
 fn read(store: &MessageStore) -> (usize, f64) {
-    let begin = Instant::now();
-    let mut read = 0;
+    let started_at = Instant::now();
+    let mut read_count = 0;
     let mut out = BytesMut::with_capacity(1 << 20);
-    let max = store.max_offset("bench", 0);
-    let mut offset = (max - 10_000).max(0);
-    while offset < max {
+    let max_offset = store.max_offset("bench", 0);
+    let mut offset = (max_offset - 10_000).max(0);
+
+    while offset < max_offset {
         let request = GetMessageRequest {
             topic: "bench",
             queue_id: 0,
@@ -79,46 +87,57 @@ fn read(store: &MessageStore) -> (usize, f64) {
             max_bytes: usize::MAX,
             filter: MessageFilter::All,
         };
+
         out.clear();
         let store::NonBlockingGetOutcome::Done(result) =
             store.get_message(None, &request, &mut out)
         else {
             break;
         };
-        read += result.message_count as usize;
+
+        read_count += result.message_count as usize;
         offset = result.next_begin_offset;
     }
-    (read, begin.elapsed().as_secs_f64())
+
+    (read_count, started_at.elapsed().as_secs_f64())
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let body = vec![b'x'; args.next().map_or(Ok(1024), |a| a.parse())?];
     let messages: usize = args.next().map_or(Ok(1_000_000), |a| a.parse())?;
-    let only: Option<String> = args.next();
+    let selected_case: Option<String> = args.next();
+
     for flush in [FlushDiskType::AsyncFlush, FlushDiskType::SyncFlush] {
         for (threads, batch) in [(1, 1), (1, 8), (1, 32), (2, 1), (2, 8), (2, 32)] {
-            if only
+            let case = format!("{flush:?}-{threads}-{batch}");
+            if selected_case
                 .as_ref()
-                .is_some_and(|only| *only != format!("{flush:?}-{threads}-{batch}"))
+                .is_some_and(|selected| *selected != case)
             {
                 continue;
             }
+
             let dir = tempfile::tempdir()?;
             let mut config = StoreConfig::new(dir.path());
             config.flush = flush;
             let store: Arc<MessageStore> = MessageStore::open(config, Arc::new(SystemClock))?;
-            let (seconds, busy) = run(&store, threads, batch, &body, messages);
-            let (read, read_seconds) = read(&store);
+
+            let (seconds, busy_count) = run(&store, threads, batch, &body, messages);
+            let (read_count, read_seconds) = read(&store);
             println!(
-                "{flush:?} {threads} threads, batches of {batch}: {:.0} messages/s, {:.2} µs each, {busy} busy; hot reads {:.2} µs a message",
+                "{flush:?} {threads} threads, batches of {batch}: {:.0} messages/s, {:.2} µs each, {busy_count} busy; hot reads {:.2} µs a message",
                 messages as f64 / seconds,
                 seconds / messages as f64 * 1e6,
-                read_seconds / read.max(1) as f64 * 1e6
+                read_seconds / read_count.max(1) as f64 * 1e6
             );
-            let begin = Instant::now();
+
+            let shutdown_started_at = Instant::now();
             store.shutdown();
-            println!("    shutdown {:.3} s", begin.elapsed().as_secs_f64());
+            println!(
+                "    shutdown {:.3} s",
+                shutdown_started_at.elapsed().as_secs_f64()
+            );
         }
     }
     Ok(())

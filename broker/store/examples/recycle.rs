@@ -1,8 +1,8 @@
 //! Compares ways to create a log file: `cargo run --release -p store --example recycle --
 //! [directory] [MiB] [appends]`.
 //!
-//! For each way it prints the time to prepare the file, and the time of an append of 1 KiB with
-//! `fdatasync`. All ways are measured three times, in turns.
+//! For each strategy it prints the time to prepare the file, and the time to append 1 KiB with
+//! `fdatasync`. The strategies take turns, and each is measured three times.
 //! `docs/adr/0001-segments-are-not-recycled.md` uses these results.
 
 use std::fs::{self, File, OpenOptions};
@@ -38,27 +38,28 @@ fn open(path: &Path) -> io::Result<File> {
 
 fn fill(file: &File, len: u64, byte: u8) -> io::Result<()> {
     let piece = vec![byte; PIECE];
-    for at in (0..len).step_by(PIECE) {
-        file.write_all_at(&piece, at)?;
+    for position in (0..len).step_by(PIECE) {
+        file.write_all_at(&piece, position)?;
     }
     file.sync_all()
 }
 
 /// Creates the file. Returns its path and the time it took.
 fn prepare(kind: AllocationStrategy, dir: &Path, len: u64) -> io::Result<(PathBuf, Duration)> {
-    let old = dir.join("old");
-    let new = dir.join("new");
+    let old_path = dir.join("old");
+    let new_path = dir.join("new");
     if matches!(kind, AllocationStrategy::Recycled) {
-        fill(&open(&old)?, len, 0xA5)?;
+        fill(&open(&old_path)?, len, 0xA5)?;
     }
-    let begin = Instant::now();
+
+    let started_at = Instant::now();
     match kind {
         AllocationStrategy::Recycled => {
-            fill(&open(&old)?, len, 0)?;
-            fs::rename(&old, &new)?;
+            fill(&open(&old_path)?, len, 0)?;
+            fs::rename(&old_path, &new_path)?;
         }
         _ => {
-            let file = open(&new)?;
+            let file = open(&new_path)?;
             file.set_len(len)?;
             match kind {
                 AllocationStrategy::Reserved => {
@@ -69,21 +70,25 @@ fn prepare(kind: AllocationStrategy, dir: &Path, len: u64) -> io::Result<(PathBu
             }
         }
     }
+
     File::open(dir)?.sync_all()?;
-    Ok((new, begin.elapsed()))
+    Ok((new_path, started_at.elapsed()))
 }
 
 fn main() -> io::Result<()> {
     let mut args = std::env::args().skip(1);
     let dir = PathBuf::from(args.next().unwrap_or_else(|| ".".to_owned())).join("recycle-example");
-    let mut number = |default: u64| args.next().and_then(|a| a.parse().ok()).unwrap_or(default);
-    let len = number(64) << 20;
-    let appends = number(1_000);
+    let mut next_number =
+        |default: u64| args.next().and_then(|a| a.parse().ok()).unwrap_or(default);
+    let len = next_number(64) << 20;
+    let appends = next_number(1_000);
     fs::create_dir_all(&dir)?;
+
     println!(
         "{:10} {:>12} {:>12} {:>12}",
         "kind", "ready ms", "median us", "p99 us"
     );
+
     for _ in 0..ROUNDS {
         for kind in [
             AllocationStrategy::Sparse,
@@ -91,26 +96,31 @@ fn main() -> io::Result<()> {
             AllocationStrategy::Zeroed,
             AllocationStrategy::Recycled,
         ] {
-            let (path, ready) = prepare(kind, &dir, len)?;
+            let (path, prepare_time) = prepare(kind, &dir, len)?;
             let file = open(&path)?;
-            let mut times = Vec::new();
+
+            let mut latencies = Vec::new();
             for n in 0..appends {
-                let begin = Instant::now();
+                let started_at = Instant::now();
                 file.write_all_at(&[1; APPEND], n * APPEND as u64)?;
                 file.sync_data()?;
-                times.push(begin.elapsed());
+                latencies.push(started_at.elapsed());
             }
-            times.sort_unstable();
-            let at = |share: usize| times[(times.len() - 1) * share / 100].as_micros();
+
+            latencies.sort_unstable();
+            let percentile_us =
+                |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_micros();
             println!(
                 "{:10} {:>12.1} {:>12} {:>12}",
                 format!("{kind:?}"),
-                ready.as_secs_f64() * 1e3,
-                at(50),
-                at(99)
+                prepare_time.as_secs_f64() * 1e3,
+                percentile_us(50),
+                percentile_us(99)
             );
+
             fs::remove_file(&path)?;
         }
     }
+
     fs::remove_dir_all(&dir)
 }

@@ -1,5 +1,5 @@
 //! Measures how long a store takes to open. `restart fill DIR QUEUES MESSAGES` creates a store and
-//! ends as if killed, `restart open DIR` opens it.
+//! exits as if it were killed. `restart open DIR` opens that store.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,16 +10,16 @@ use store::{MessageStore, PutError, PutMessage, StoreConfig, SystemClock, TagsCo
 fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::error::Error>> {
     let store = MessageStore::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
     let host: SocketAddr = ([127, 0, 0, 1], 10911).into();
-    let all: Result<Vec<_>, _> = (0..queues)
+    let handles = (0..queues)
         .map(|i| store.queue(&format!("t{}", i / 8), (i % 8) as i32))
-        .collect();
-    let all = all?;
-    let begin = Instant::now();
+        .collect::<Result<Vec<_>, _>>()?;
+
+    let started_at = Instant::now();
     for i in 0..messages {
         let key = format!("7F0000010000365700000000{i:08X}");
         let properties = format!("UNIQ_KEY\u{1}{key}\u{2}");
         let message = PutMessage {
-            queue: &all[i % queues],
+            queue: &handles[i % queues],
             flag: 0,
             sys_flag: 0,
             born_timestamp: 0,
@@ -33,6 +33,7 @@ fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::er
             unique_key: &key,
             keys: "",
         };
+
         while let Err(error) = store.append(&[message]) {
             assert!(matches!(error, PutError::Busy(_)), "{error}");
             store.drive();
@@ -43,9 +44,10 @@ fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::er
         }
     }
     store.drive();
+
     println!(
         "{messages} messages in {queues} queues: {:.2} s",
-        begin.elapsed().as_secs_f64()
+        started_at.elapsed().as_secs_f64()
     );
     std::process::exit(0)
 }
@@ -57,26 +59,29 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             fill(dir, queues.parse()?, messages.parse()?)
         }
         [open_word, dir] if open_word == "open" => {
-            let begin = Instant::now();
+            let open_started_at = Instant::now();
             let store = MessageStore::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
-            let opened = begin.elapsed();
+            let open_time = open_started_at.elapsed();
             let stats = store.stats();
-            let begin = Instant::now();
-            let mut total = 0;
-            for (topic, ids) in store.queues() {
-                total += ids
+
+            let load_started_at = Instant::now();
+            let mut message_count = 0;
+            for (topic, queue_ids) in store.queues() {
+                message_count += queue_ids
                     .iter()
                     .map(|id| store.max_offset(&topic, *id))
                     .sum::<i64>();
             }
+
             println!(
-                "open {:.3} s, {} records read, {} queues; all queues loaded in {:.3} s: {total} messages",
-                opened.as_secs_f64(),
+                "open {:.3} s, {} records read, {} queues; all queues loaded in {:.3} s: {message_count} messages",
+                open_time.as_secs_f64(),
                 stats.recovery_scanned_record_count,
                 stats.consume_queue_count,
-                begin.elapsed().as_secs_f64()
+                load_started_at.elapsed().as_secs_f64()
             );
-            // Ends as if killed.
+
+            // Exit without a shutdown, as if killed.
             std::process::exit(0)
         }
         _ => Err("restart fill DIR QUEUES MESSAGES | restart open DIR".into()),

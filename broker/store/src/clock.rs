@@ -13,7 +13,7 @@ pub trait Clock: Send + Sync + 'static {
     /// Milliseconds since the epoch, used as the records' store timestamp. For durations use
     /// [`Clock::monotonic`].
     fn now_ms(&self) -> i64;
-    /// Time since a moment before the process started; nobody can set this clock. Its return type
+    /// Time since a moment before the process started. This clock cannot be set. Its return type
     /// differs from that of [`Clock::now_ms`], so that the two cannot be confused.
     fn monotonic(&self) -> Duration {
         SystemClock.monotonic()
@@ -24,8 +24,8 @@ pub trait Clock: Send + Sync + 'static {
         let hour = now.to_zoned(jiff::tz::TimeZone::system()).hour();
         u8::try_from(hour).unwrap_or(0)
     }
-    /// Calls `block`, which sleeps until other threads have made `is_done` true or its time is
-    /// over. A simulation has no other threads, and does their work here instead.
+    /// Calls `block`, which sleeps until other threads have made `is_done` true or a timeout
+    /// expires. A simulation has no other threads, so its clock does their work here instead.
     fn wait(&self, _is_done: &dyn Fn() -> bool, block: &mut dyn FnMut()) {
         block();
     }
@@ -45,8 +45,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// Measures the intervals of the store's threads, which sleep in real time whatever [`Clock`] the
-/// store has. A store without threads decides nothing by it.
+/// Measures the intervals of the store's threads, which sleep in real time whichever [`Clock`] the
+/// store has. In a store without threads, no decision depends on a stopwatch.
 #[derive(Clone, Copy)]
 pub(crate) struct Stopwatch(Duration);
 
@@ -69,23 +69,24 @@ pub(crate) struct ClockStepDetector {
     net_forward_step_ms: i64,
 }
 
-/// Smaller steps are ignored, as they are normal corrections.
+/// Clock steps smaller than this are ignored, because they are normal corrections.
 const SMALLEST_STEP_MS: i64 = 60_000;
 
 impl ClockStepDetector {
     /// Returns how far the clock was set forward since the last call. A negative result means that
     /// earlier steps forward were undone; steps back beyond them are not reported.
     pub(crate) fn detect_step(&mut self, now_ms: i64, monotonic: Duration) -> Option<i64> {
-        let monotonic = i64::try_from(monotonic.as_millis()).unwrap_or(i64::MAX);
-        let difference = now_ms.saturating_sub(monotonic);
-        let before = self.wall_minus_monotonic_ms.replace(difference)?;
-        let step = difference.saturating_sub(before);
+        let monotonic_ms = i64::try_from(monotonic.as_millis()).unwrap_or(i64::MAX);
+        let difference = now_ms.saturating_sub(monotonic_ms);
+        let previous_difference = self.wall_minus_monotonic_ms.replace(difference)?;
+        let step = difference.saturating_sub(previous_difference);
         if step.saturating_abs() < SMALLEST_STEP_MS {
             return None;
         }
-        let step = step.max(-self.net_forward_step_ms);
-        self.net_forward_step_ms = self.net_forward_step_ms.saturating_add(step);
-        (step != 0).then_some(step)
+
+        let reported_step = step.max(-self.net_forward_step_ms);
+        self.net_forward_step_ms = self.net_forward_step_ms.saturating_add(reported_step);
+        (reported_step != 0).then_some(reported_step)
     }
 }
 

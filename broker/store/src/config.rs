@@ -16,12 +16,13 @@ pub enum FlushDiskType {
 /// [`RaftFrameHeader`](crate::RaftFrameHeader).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RaftLogOpenState {
-    /// The group has committed at least everything below this position. Queues show nothing beyond
-    /// it until `advance_confirm` is called.
+    /// The group has committed at least everything below this position. Queues show nothing past it
+    /// until [`MessageStore::advance_confirm`](crate::MessageStore::advance_confirm) is called.
     pub committed_phy_offset: u64,
 }
 
-/// The default file sizes are upstream's. An existing store keeps the sizes of its files.
+/// The settings of a store. The default file sizes are upstream's. An existing store keeps the
+/// sizes of its files.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     /// `storePathRootDir`.
@@ -46,14 +47,14 @@ pub struct StoreConfig {
     /// With ASYNC_FLUSH, writing to disk starts early when this many bytes are waiting. Default: 16
     /// MiB.
     pub early_flush_threshold_bytes: u64,
-    /// Appends fail with `Busy` when more than this many bytes are written but not flushed.
-    /// Default: 256 MiB.
+    /// Appends fail with [`PutError::Busy`](crate::PutError::Busy) when more than this many bytes
+    /// are written but not flushed. Default: 256 MiB.
     pub max_unflushed_bytes: u64,
     /// Size of the buffer that keeps the end of the log in memory. Its memory is used only when
     /// needed. Default: 32 MiB.
     pub tail_cache_bytes: usize,
-    /// The memory limit of the process in bytes, which the page cache of its files counts towards.
-    /// Default: none, so the machine's memory.
+    /// The memory limit of the process in bytes, which includes the page cache of its files.
+    /// Default: none, which means the machine's memory.
     pub process_memory_limit_bytes: Option<u64>,
     /// `maxMessageSize`: limit for the body. A record may be 64 KiB longer. Default: 4 MiB.
     pub max_message_size: usize,
@@ -93,7 +94,7 @@ pub struct StoreConfig {
     pub access_message_in_memory_max_ratio: u8,
     /// `dataReadAheadEnable`. Default: true.
     pub read_ahead: bool,
-    /// `offsetCheckInSlave` on a slave: with false, offsets outside the queue are not corrected.
+    /// `offsetCheckInSlave` on a slave. If false, offsets outside the queue are not corrected.
     /// Default: true.
     pub corrects_out_of_range_offsets: bool,
     /// `enableLmq` and `enableMultiDispatch`: records are also in the light queues that they name.
@@ -104,14 +105,14 @@ pub struct StoreConfig {
     /// `messageDelayLevel` in milliseconds, starting with level 1. Recovery calculates due times
     /// from it.
     pub delay_levels_ms: Vec<i64>,
-    /// With false, the store starts no threads, and its owner does their work with
-    /// [`MessageStore::step`](crate::MessageStore::step). For simulations. Default: true.
+    /// If false, the store starts no threads, and its owner does their work by calling
+    /// [`MessageStore::step`](crate::MessageStore::step). Simulations use this. Default: true.
     pub spawns_background_threads: bool,
-    /// With true, retention deletes nothing before
-    /// [`MessageStore::set_deletion_guard`](crate::MessageStore::set_deletion_guard). Default:
-    /// false.
+    /// If true, retention deletes nothing until
+    /// [`MessageStore::set_deletion_guard`](crate::MessageStore::set_deletion_guard) is called.
+    /// Default: false.
     pub requires_deletion_guard: bool,
-    /// With true, a store whose whole log is missing opens as an empty one, because the log will be
+    /// If true, a store whose whole log is missing opens as an empty store, because the log will be
     /// copied from another broker. Default: false.
     pub allows_missing_log: bool,
 }
@@ -122,6 +123,7 @@ impl StoreConfig {
         const S: i64 = 1_000;
         const M: i64 = 60 * S;
         const H: i64 = 60 * M;
+
         Self {
             root: root.into(),
             commit_log_path: None,

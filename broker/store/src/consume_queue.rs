@@ -44,27 +44,28 @@ use queue::ConsumeQueueInner;
 pub(crate) use unit::CqUnit;
 
 pub(crate) const UNIT: usize = 20;
-/// The queue accepts no records, because its topic is about to be deleted.
+/// Queue flag: the queue accepts no records, because its topic is about to be deleted.
 pub(crate) const REFUSED: u8 = 1;
-/// Appends are compared with the newest records of the queue's keys ([`crate::store::compaction`]).
+/// Queue flag: appended records are compared with the newest records of the queue's keys
+/// ([`crate::store::compaction`]).
 pub(crate) const WATCHED: u8 = 2;
-/// Value of `size` in filler units, with which upstream fills a file up to its first real unit
-/// (`ConsumeQueue.fillPreBlank`).
+/// Value of [`CqUnit::size`] in filler units, with which upstream fills a file up to its first real
+/// unit (`ConsumeQueue.fillPreBlank`).
 const FILLER_SIZE: i32 = i32::MAX;
 /// Largest gap in the offsets that is filled with filler units, so that the offsets before it stay
 /// readable. Such gaps come from missing log files.
 const MAX_FILLER_GAP: i64 = 4 << 20;
 /// Number of files that are checked to find out the file size.
 const SIZE_SAMPLES: usize = 64;
-/// Unit in which the disk writes. A power cut can lose single pages.
+/// Size of the pages that the disk writes. A power cut can lose single pages.
 const PAGE: usize = 4096;
-/// From this many changed files on, they are synced with one `syncfs`, which is much faster than
-/// single syncs (0.37 s for 10,000 files).
+/// If at least this many files have changed, they are synced with one `syncfs`, which is much
+/// faster than syncing each of them (0.37 s for 10,000 files).
 const SYNCFS_THRESHOLD: usize = 64;
 
 enum LazyConsumeQueue {
     /// The directory exists, but its files have not been read yet. If they turn out to have no
-    /// unit, the queue continues at `end_if_empty`.
+    /// unit, the queue continues at [`end_if_empty`](LazyConsumeQueue::Listed::end_if_empty).
     Listed {
         end_if_empty: i64,
     },
@@ -84,7 +85,7 @@ pub(crate) struct ConsumeQueueStore {
     log: Arc<CommitLogSegments>,
     queues_by_topic: RwLock<ConsumeQueueTable>,
     pub(crate) light_queue_index: LightQueueIndex,
-    /// The part of `unwritten_units` that belongs to light queues.
+    /// The part of [`unwritten_units`](field@Self::unwritten_units) that belongs to light queues.
     unwritten_light_units: AtomicUsize,
     next_queue_instance_id: AtomicU64,
     open_files: Mutex<OpenFileCache>,
@@ -96,11 +97,12 @@ pub(crate) struct ConsumeQueueStore {
     /// Units that point to this position or beyond are obsolete. They are removed when their queue
     /// is loaded.
     truncate_units_from_phy_offset: AtomicU64,
-    /// The least content that queues must have which are not loaded yet.
+    /// The range of offsets that each queue must at least have, for the queues that are not loaded
+    /// yet.
     checkpointed_ranges: Mutex<CheckpointedQueueOffsetRanges>,
     delay_levels_ms: Vec<i64>,
     pub(crate) on_load: OnceLock<ConsumeQueueLoadListener>,
-    /// Locked while files are written, cut or deleted.
+    /// The state of writing and syncing. Locked while files are written, truncated or deleted.
     flush_state: Mutex<ConsumeQueuePendingFlushWork>,
 }
 
@@ -117,47 +119,31 @@ impl ConsumeQueueStore {
         fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
         let mut file_size = configured_file_size.div_ceil(UNIT as u64) * UNIT as u64;
         let mut topics = ConsumeQueueTable::new();
+
         // A truncated file is shorter than the others. So the longest of several files gives the
         // size.
-        let mut looked_at = 0;
+        let mut sampled_count = 0;
         let mut longest = 0;
-        let list = |dir: &Path| -> Result<Vec<(String, PathBuf)>, StoreError> {
-            let mut names = Vec::new();
-            for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {
-                let entry = entry.map_err(|e| StoreError::io("list", dir, e))?;
-                let is_dir = entry
-                    .file_type()
-                    .map_err(|e| StoreError::io("list", dir, e))?
-                    .is_dir();
-                // These directories belong to the file system or a desktop. No topic can have such
-                // a name.
-                let is_foreign = |name: &str| name.starts_with('.') || name == "lost+found";
-                if let (true, Ok(name)) = (is_dir, entry.file_name().into_string())
-                    && !is_foreign(&name)
-                {
-                    names.push((name, entry.path()));
-                }
-            }
-            Ok(names)
-        };
-        for (topic, dir) in list(&root)? {
+        for (topic, topic_dir) in list_subdirectories(&root)? {
             let mut queues = BTreeMap::new();
-            for (queue, dir) in list(&dir)? {
+            for (queue, dir) in list_subdirectories(&topic_dir)? {
                 let Ok(queue_id) = queue.parse::<i32>() else {
                     continue;
                 };
-                if looked_at < SIZE_SAMPLES {
+
+                if sampled_count < SIZE_SAMPLES {
                     for base in numbered_files(&dir).map_err(|e| StoreError::io("list", &dir, e))? {
                         let path = dir.join(file_name(base));
                         let length = fs::metadata(&path)
                             .map_err(|e| StoreError::io("look at", path, e))?
                             .len();
-                        looked_at += 1;
+                        sampled_count += 1;
                         if length > 0 && length % UNIT as u64 == 0 && base % length == 0 {
                             longest = longest.max(length);
                         }
                     }
                 }
+
                 queues.insert(
                     queue_id,
                     Arc::new(RwLock::new(LazyConsumeQueue::Listed { end_if_empty: 0 })),
@@ -165,6 +151,7 @@ impl ConsumeQueueStore {
             }
             topics.insert(topic.into(), queues);
         }
+
         if longest > 0 && longest != file_size {
             tracing::warn!(
                 longest,
@@ -173,6 +160,7 @@ impl ConsumeQueueStore {
             );
             file_size = longest;
         }
+
         Ok(Self {
             root,
             file_size,
@@ -222,8 +210,8 @@ impl ConsumeQueueStore {
             .is_some_and(|queues| queues.contains_key(&queue_id))
     }
 
-    /// Number of queues that have files; all light queues count as one. The next start must find
-    /// as many.
+    /// Number of queues that have files; all light queues count as one. The next startup must find
+    /// the same number.
     pub(crate) fn count_on_disk(&self) -> usize {
         let topics = self.queues_by_topic.read();
         let with_files = topics
@@ -245,13 +233,13 @@ impl ConsumeQueueStore {
             .collect()
     }
 
-    /// Topics that have queues, without those that `leave_out` accepts.
-    pub(crate) fn topics_except(&self, leave_out: impl Fn(&str) -> bool) -> Vec<String> {
+    /// Topics that have queues, except those for which `is_excluded` returns true.
+    pub(crate) fn topics_except(&self, is_excluded: impl Fn(&str) -> bool) -> Vec<String> {
         let topics = self.queues_by_topic.read();
         topics
             .keys()
             .map(|topic| &**topic)
-            .filter(|topic| !leave_out(topic))
+            .filter(|topic| !is_excluded(topic))
             .map(str::to_owned)
             .collect()
     }
@@ -268,9 +256,13 @@ impl ConsumeQueueStore {
     /// if that requires reading its files.
     pub(crate) fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
         if self.light_queue_index.owns(topic) {
-            let info = self.light_queue_index.info(topic).filter(|_| queue_id == 0);
+            if queue_id != 0 {
+                return Some(0);
+            }
+            let info = self.light_queue_index.info(topic);
             return Some(info.map_or(0, |info| info.next_append_offset));
         }
+
         let slot = self.slot(topic, queue_id);
         match slot.as_ref().map(|slot| slot.read()).as_deref() {
             None => Some(0),
@@ -282,11 +274,11 @@ impl ConsumeQueueStore {
     /// A unit of a loaded queue, if it is in memory.
     pub(crate) fn unit_in_memory(&self, topic: &str, queue_id: i32, offset: i64) -> Option<CqUnit> {
         let slot = self.slot(topic, queue_id)?;
-        let mut one = Vec::with_capacity(1);
+        let mut units = Vec::with_capacity(1);
         if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
-            queue.units_in_memory(offset, 1, &mut one);
+            queue.units_in_memory(offset, 1, &mut units);
         }
-        one.pop()
+        units.pop()
     }
 
     fn slot(&self, topic: &str, queue_id: i32) -> Option<Arc<RwLock<LazyConsumeQueue>>> {
@@ -297,7 +289,8 @@ impl ConsumeQueueStore {
             .cloned()
     }
 
-    /// Returns false if the queue's files have been read, or it has none.
+    /// Sets the offset at which a queue continues if its files turn out to have no unit. Returns
+    /// false if the queue's files have been read already, or it has none.
     pub(crate) fn set_end_if_empty(&self, topic: &str, queue_id: i32, end: i64) -> bool {
         let slot = self.slot(topic, queue_id);
         match slot.as_ref().map(|slot| slot.write()).as_deref_mut() {
@@ -315,7 +308,8 @@ impl ConsumeQueueStore {
         queue_id: i32,
     ) -> Result<Option<Arc<ConsumeQueue>>, StoreError> {
         if self.light_queue_index.owns(topic) {
-            return Ok(self.light_queue_index.find(topic).filter(|_| queue_id == 0));
+            let queue = self.light_queue_index.find(topic);
+            return Ok(if queue_id == 0 { queue } else { None });
         }
         self.find_in_files(topic, queue_id)
     }
@@ -335,6 +329,7 @@ impl ConsumeQueueStore {
         self.load(&slot, topic, queue_id).map(Some)
     }
 
+    /// Returns a queue, which is loaded or created if necessary.
     pub(crate) fn get(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, StoreError> {
         if self.light_queue_index.owns(topic) {
             return match queue_id {
@@ -345,11 +340,12 @@ impl ConsumeQueueStore {
         if let Some(queue) = self.find_in_files(topic, queue_id)? {
             return Ok(queue);
         }
-        if topic.is_empty()
+
+        let is_invalid_name = topic.is_empty()
             || topic.len() > record::MAX_TOPIC
             || topic.contains(['/', '\0'])
-            || matches!(topic, "." | "..")
-        {
+            || matches!(topic, "." | "..");
+        if is_invalid_name {
             return Err(StoreError::Invalid(format!(
                 "topic {topic:?} cannot name a directory"
             )));
@@ -359,6 +355,7 @@ impl ConsumeQueueStore {
                 "queue id {queue_id} of topic {topic} is negative"
             )));
         }
+
         let slot = {
             let mut topics = self.queues_by_topic.write();
             let queues = match topics.get_mut(topic) {
@@ -397,16 +394,17 @@ impl ConsumeQueueStore {
     }
 
     pub(crate) fn load_all(&self) -> Result<Vec<Arc<ConsumeQueue>>, StoreError> {
-        let mut all = Vec::new();
-        for (topic, ids) in self.names() {
-            for queue_id in ids {
-                all.extend(self.find_in_files(&topic, queue_id)?);
+        let mut queues = Vec::new();
+        for (topic, queue_ids) in self.names() {
+            for queue_id in queue_ids {
+                queues.extend(self.find_in_files(&topic, queue_id)?);
             }
         }
-        Ok(all)
+        Ok(queues)
     }
 
-    /// [`LightQueueIndex::push`] for a handle.
+    /// Calls [`LightQueueIndex::push`] for the light queue of this handle, unless the handle is
+    /// deleted.
     pub(crate) fn push_light(&self, queue: &ConsumeQueue, offset: i64, unit: CqUnit, time: i64) {
         if !queue.is_deleted() {
             self.light_queue_index
@@ -428,14 +426,15 @@ impl ConsumeQueueStore {
         if queue.is_deleted() {
             return Ok(());
         }
-        let mut max = queue.max_offset.load(Ordering::Relaxed);
-        if offset < max {
+
+        let mut max_offset = queue.max_offset.load(Ordering::Relaxed);
+        if offset < max_offset {
             drop(inner);
             match retry_on_shortage(|| self.unit(queue, offset))? {
-                Some(known)
-                    if known.phy_offset >= unit.phy_offset
-                        && known.is_written()
-                        && !known.is_filler() =>
+                Some(existing)
+                    if existing.phy_offset >= unit.phy_offset
+                        && existing.is_written()
+                        && !existing.is_filler() =>
                 {
                     return Ok(());
                 }
@@ -444,45 +443,16 @@ impl ConsumeQueueStore {
                 _ => self.truncate_queue(queue, offset)?,
             }
             inner = queue.inner.lock();
-            max = queue.max_offset.load(Ordering::Relaxed);
+            max_offset = queue.max_offset.load(Ordering::Relaxed);
         }
-        if offset > max {
-            let per_file = (self.file_size / UNIT as u64) as i64;
-            let is_readable = queue.min_offset.load(Ordering::Relaxed) < max;
-            let bridged = if is_readable {
-                MAX_FILLER_GAP
-            } else {
-                per_file
-            };
-            if inner.file_start_positions.is_empty() && inner.cached_tail_units.is_empty()
-                || offset - max > bridged
-            {
-                if max > 0 {
-                    tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max, offset, "the queue continues after a gap");
-                }
-                self.unwritten_units.fetch_sub(
-                    (max - inner.written_until_queue_offset).max(0) as usize,
-                    Ordering::Relaxed,
-                );
-                inner.cached_tail_units.clear();
-                inner.cached_tail_start_offset = offset;
-                inner.written_until_queue_offset = offset;
-                queue.min_offset.store(offset, Ordering::Release);
-            } else {
-                for _ in max..offset {
-                    inner.cached_tail_units.push_back(CqUnit::FILLER);
-                }
-                // All units before the gap are expired, so the minimum moves behind the gap.
-                if queue.min_offset.load(Ordering::Relaxed) >= max {
-                    queue.min_offset.store(offset, Ordering::Release);
-                }
-                self.unwritten_units
-                    .fetch_add((offset - max) as usize, Ordering::Relaxed);
-            }
+        if offset > max_offset {
+            self.bridge_gap(queue, &mut inner, max_offset, offset);
         }
+
         inner.cached_tail_units.push_back(unit);
         queue.max_offset.store(offset + 1, Ordering::Release);
         drop(inner);
+
         self.unwritten_units.fetch_add(1, Ordering::Relaxed);
         if !queue.has_unwritten_units.load(Ordering::Relaxed)
             && !queue.has_unwritten_units.swap(true, Ordering::AcqRel)
@@ -490,6 +460,53 @@ impl ConsumeQueueStore {
             self.dirty_queues.lock().push(queue.clone());
         }
         Ok(())
+    }
+
+    /// Prepares a queue that ends at `max` for a unit with the higher `offset`. A small gap is
+    /// filled with fillers. After a large gap, or if the queue has no units, the queue starts at
+    /// `offset`.
+    #[inline]
+    fn bridge_gap(
+        &self,
+        queue: &ConsumeQueue,
+        inner: &mut ConsumeQueueInner,
+        max: i64,
+        offset: i64,
+    ) {
+        let units_per_file = (self.file_size / UNIT as u64) as i64;
+        let is_readable = queue.min_offset.load(Ordering::Relaxed) < max;
+        let max_gap = if is_readable {
+            MAX_FILLER_GAP
+        } else {
+            units_per_file
+        };
+        let has_no_units =
+            inner.file_start_positions.is_empty() && inner.cached_tail_units.is_empty();
+
+        if has_no_units || offset - max > max_gap {
+            if max > 0 {
+                tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max, offset, "the queue continues after a gap");
+            }
+            self.unwritten_units.fetch_sub(
+                (max - inner.written_until_queue_offset).max(0) as usize,
+                Ordering::Relaxed,
+            );
+            inner.cached_tail_units.clear();
+            inner.cached_tail_start_offset = offset;
+            inner.written_until_queue_offset = offset;
+            queue.min_offset.store(offset, Ordering::Release);
+            return;
+        }
+
+        for _ in max..offset {
+            inner.cached_tail_units.push_back(CqUnit::FILLER);
+        }
+        // If all units before the gap have expired, the minimum moves past the gap.
+        if queue.min_offset.load(Ordering::Relaxed) >= max {
+            queue.min_offset.store(offset, Ordering::Release);
+        }
+        self.unwritten_units
+            .fetch_add((offset - max) as usize, Ordering::Relaxed);
     }
 
     /// After offsets were assigned elsewhere (by recovery or a master), lets local appends continue
@@ -507,12 +524,12 @@ impl ConsumeQueueStore {
         queue: &ConsumeQueue,
         offset: i64,
     ) -> Result<Option<CqUnit>, StoreError> {
-        let mut one = Vec::with_capacity(1);
-        match self.units(queue, offset, 1, &mut one) {
+        let mut units = Vec::with_capacity(1);
+        match self.units(queue, offset, 1, &mut units) {
             Err(e) if e.kind() != io::ErrorKind::InvalidData => {
                 Err(StoreError::io("read", &queue.dir, e))
             }
-            _ => Ok(one.pop()),
+            _ => Ok(units.pop()),
         }
     }
 
@@ -524,22 +541,23 @@ impl ConsumeQueueStore {
         mut offset: i64,
     ) -> io::Result<Option<(i64, CqUnit)>> {
         let mut units = Vec::new();
-        let mut step = 1;
+        let mut batch_size = 1;
         loop {
             units.clear();
-            self.units(queue, offset, step, &mut units)?;
-            if let Some(at) = units.iter().position(|unit| !unit.is_filler()) {
-                return Ok(Some((offset + at as i64, units[at])));
+            self.units(queue, offset, batch_size, &mut units)?;
+            if let Some(index) = units.iter().position(|unit| !unit.is_filler()) {
+                return Ok(Some((offset + index as i64, units[index])));
             }
             if units.is_empty() {
                 return Ok(None);
             }
             offset += units.len() as i64;
-            step = 1024;
+            batch_size = 1024;
         }
     }
 
-    /// Reads up to `count` units from memory or from one file. Returns none if the file is missing.
+    /// Reads up to `count` units into `out`, from memory or from one file. Reads nothing if the
+    /// file is missing.
     pub(crate) fn units(
         &self,
         queue: &ConsumeQueue,
@@ -555,55 +573,60 @@ impl ConsumeQueueStore {
         if offset < 0 || offset >= queue.max_offset() || queue.units_in_memory(offset, count, out) {
             return Ok(());
         }
-        let at = offset as u64 * UNIT as u64;
-        let base = at - at % self.file_size;
+
+        // Read no further than the cached tail and the end of the file.
+        let position = offset as u64 * UNIT as u64;
+        let base = position - position % self.file_size;
         let tail_start = queue.inner.lock().cached_tail_start_offset;
-        let on_file = usize::try_from(tail_start - offset).unwrap_or(0);
+        let count_before_tail = usize::try_from(tail_start - offset).unwrap_or(0);
         let count = count
-            .min(on_file)
-            .min(((base + self.file_size - at) / UNIT as u64) as usize);
+            .min(count_before_tail)
+            .min(((base + self.file_size - position) / UNIT as u64) as usize);
+
         let file = match self.file(queue, base, false) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(e) => return Err(e),
         };
         let mut bytes = vec![0; count * UNIT];
-        let n = read_full_at(&file, &mut bytes, at - base)?;
+        let n = read_full_at(&file, &mut bytes, position - base)?;
         out.extend(bytes[..n].chunks_exact(UNIT).filter_map(CqUnit::decode));
         Ok(())
     }
 
     /// Sets the minimum offset to the first unit whose record still exists.
     pub(crate) fn correct_min(&self, queue: &ConsumeQueue, log_min: u64) -> Result<(), StoreError> {
-        let max = queue.max_offset();
-        let first = {
+        let max_offset = queue.max_offset();
+        let first_offset = {
             let inner = queue.inner.lock();
             match inner.file_start_positions.first() {
                 Some(base) => (base / UNIT as u64) as i64,
                 None => inner.cached_tail_start_offset,
             }
         };
-        let min = partition(first, max, |i| {
-            let found = self.record_from(queue, i);
-            found.map(|found| found.is_none_or(|(_, u)| (u.phy_offset as u64) < log_min))
+
+        let read_error = |e| StoreError::io("read", &queue.dir, e);
+        let first_unexpired = partition(first_offset, max_offset, |offset| {
+            self.record_from(queue, offset)
+                .map(|record| record.is_none_or(|(_, unit)| (unit.phy_offset as u64) < log_min))
         })
+        .map_err(read_error)?;
+
         // Skip fillers, which stand for no record.
-        .and_then(|min| {
-            Ok(self
-                .record_from(queue, min)?
-                .map_or(min, |(first, _)| first))
-        })
-        .map_err(|e| StoreError::io("read", &queue.dir, e))?;
-        queue.min_offset.store(min, Ordering::Release);
+        let min_offset = self
+            .record_from(queue, first_unexpired)
+            .map_err(read_error)?
+            .map_or(first_unexpired, |(offset, _)| offset);
+        queue.min_offset.store(min_offset, Ordering::Release);
         Ok(())
     }
 
     /// Makes the loaded queues of a topic refuse or accept records.
-    pub(crate) fn set_topic_blocked(&self, topic: &str, refused: bool) {
+    pub(crate) fn set_topic_blocked(&self, topic: &str, is_blocked: bool) {
         if let Some(queues) = self.queues_by_topic.read().get(topic) {
             for slot in queues.values() {
                 if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
-                    queue.mark(REFUSED, refused);
+                    queue.mark(REFUSED, is_blocked);
                 }
             }
         }
@@ -639,15 +662,16 @@ impl ConsumeQueueStore {
             offset.store(end, Ordering::Release);
         }
         drop(inner);
+
         remove_directory(&queue.dir)?;
-        if let Some(topic) = queue.dir.parent() {
+        if let Some(topic_dir) = queue.dir.parent() {
             // This fails while the topic has other queues.
-            let _ = fs::remove_dir(topic);
+            let _ = fs::remove_dir(topic_dir);
         }
         Ok(())
     }
 
-    /// Drops what is in memory of a queue whose files are about to be removed.
+    /// Drops the cached units and open files of a queue whose files are about to be removed.
     fn discard_units(
         &self,
         work: &mut ConsumeQueuePendingFlushWork,
@@ -657,11 +681,10 @@ impl ConsumeQueueStore {
     ) {
         let unwritten = (queue.max_offset() - inner.written_until_queue_offset).max(0) as usize;
         self.unwritten_units.fetch_sub(unwritten, Ordering::Relaxed);
-        (
-            inner.written_until_queue_offset,
-            inner.cached_tail_start_offset,
-        ) = (end, end);
+        inner.written_until_queue_offset = end;
+        inner.cached_tail_start_offset = end;
         inner.cached_tail_units.clear();
+
         self.open_files
             .lock()
             .files_by_queue_and_position
@@ -676,6 +699,7 @@ impl ConsumeQueueStore {
         let Some(queues) = self.queues_by_topic.write().remove(topic) else {
             return Ok(());
         };
+
         self.checkpointed_ranges
             .lock()
             .retain(|(name, _), _| name != topic);
@@ -686,6 +710,7 @@ impl ConsumeQueueStore {
                 self.discard_units(&mut work, queue, &mut inner, queue.max_offset());
             }
         }
+
         remove_directory(&self.root.join(topic))
     }
 
@@ -698,6 +723,28 @@ impl ConsumeQueueStore {
     }
 }
 
+/// Returns the name and path of each subdirectory that can belong to a topic or a queue.
+fn list_subdirectories(dir: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
+    // These directories belong to the file system or a desktop. No topic can have such a name.
+    let is_foreign = |name: &str| name.starts_with('.') || name == "lost+found";
+
+    let mut subdirectories = Vec::new();
+    for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {
+        let entry = entry.map_err(|e| StoreError::io("list", dir, e))?;
+        let is_dir = entry
+            .file_type()
+            .map_err(|e| StoreError::io("list", dir, e))?
+            .is_dir();
+        if is_dir
+            && let Ok(name) = entry.file_name().into_string()
+            && !is_foreign(&name)
+        {
+            subdirectories.push((name, entry.path()));
+        }
+    }
+    Ok(subdirectories)
+}
+
 fn remove_directory(dir: &Path) -> Result<(), StoreError> {
     match retry_on_shortage(|| fs::remove_dir_all(dir)) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", dir, e)),
@@ -705,16 +752,16 @@ fn remove_directory(dir: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Binary search: returns the first index in `from..to` for which `holds` is false. `holds` must be
-/// true before that index and false after it.
+/// Binary search: returns the first index in `from..to` for which `predicate` is false. `predicate`
+/// must be true before that index and false after it.
 pub(crate) fn partition<E>(
     mut from: i64,
     mut to: i64,
-    mut holds: impl FnMut(i64) -> Result<bool, E>,
+    mut predicate: impl FnMut(i64) -> Result<bool, E>,
 ) -> Result<i64, E> {
     while from < to {
         let middle = from + (to - from) / 2;
-        if holds(middle)? {
+        if predicate(middle)? {
             from = middle + 1;
         } else {
             to = middle;

@@ -96,9 +96,9 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// The operating system has failed a read of the log, a queue or the index; callers need not log
-/// that. Unlike an expired, missing or damaged record, the data may be readable later, so the
-/// caller must not move past it.
+/// A read of the log, a queue or the index has failed in the operating system. The failure is
+/// already logged. Unlike an expired, missing or damaged record, the data may be readable later, so
+/// the caller must not skip it.
 #[derive(Debug, thiserror::Error)]
 #[error("the store cannot be read: {0}")]
 pub struct ReadError(io::Error);
@@ -171,7 +171,8 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// A copy whose original cannot be read is appended later, like one that flow control has refused.
+/// If a message is to be copied and its original cannot be read, the append is retried later, as if
+/// flow control had rejected it.
 impl From<ReadError> for PutError {
     fn from(_: ReadError) -> Self {
         Self::Busy("a read from disk has failed")
@@ -220,16 +221,17 @@ pub enum PutError {
         /// Largest allowed length in bytes.
         limit: usize,
     },
-    /// The topic's length, which exceeds 255 bytes.
+    /// The topic is longer than 255 bytes. The value is its length.
     #[error("topic of {0} bytes exceeds 255")]
     TopicTooLong(usize),
-    /// The length of the properties, which exceeds 32,767 bytes.
+    /// The properties are longer than 32,767 bytes. The value is their length.
     #[error("properties of {0} bytes exceed 32767")]
     PropertiesTooLong(usize),
     /// The number of light queues has reached its limit.
     #[error("the message names a new light queue, and there are {0} already")]
     TooManyLightQueues(usize),
-    /// `append_raw` was called with a position that is not the end of the log.
+    /// [`crate::MessageStore::append_raw`] was called with a position that is not the end of the
+    /// log.
     #[error("append at {position}, but the log ends at {end}")]
     WrongPosition {
         /// The log position that the caller gave.

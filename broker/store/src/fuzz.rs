@@ -1,6 +1,6 @@
-//! Tests that read files with random content. The readers must end, must not panic and must not
-//! return impossible results. The fuzzer in `tests/fuzz/` calls these functions without limit, the
-//! tests below a limited number of times.
+//! Fuzz targets that read files with random content. The readers must terminate, must not panic and
+//! must not return impossible results. The fuzzer in `tests/fuzz/` calls these functions without
+//! limit, and the tests below call them a limited number of times.
 
 mod light_queues;
 mod raft_logs;
@@ -41,23 +41,26 @@ pub fn record(bytes: &[u8]) {
         );
         return;
     };
+
     assert!(record.size <= bytes.len());
     assert_eq!(
         record::peek(bytes),
         CommitLogRecordKindAndSize::Record { size: record.size }
     );
-    let whole = &bytes[..record.size];
-    assert!(StoredRecord::parse(&whole[..record.size - 1], false).is_none());
+
+    let record_bytes = &bytes[..record.size];
+    assert!(StoredRecord::parse(&record_bytes[..record.size - 1], false).is_none());
     assert_eq!(
-        record::is_valid(whole, record.phy_offset),
+        record::is_valid(record_bytes, record.phy_offset),
         checked.is_some(),
         "the short check and the whole one agree"
     );
     assert_eq!(
-        record::store_timestamp(whole),
+        record::store_timestamp(record_bytes),
         Some(record.store_timestamp),
         "both functions read the same timestamp"
     );
+
     let _ = (record.property("KEYS"), record.tags_code(&[1_000, 5_000]));
 }
 
@@ -77,6 +80,7 @@ fn encoded_record(offset: i64, position: u64, body: &[u8]) -> Vec<u8> {
         body,
         properties: b"a\x01b\x02",
     };
+
     let mut bytes = Vec::new();
     let mut encoded = crate::store::encoder::EncodedRecord::new(&fields);
     encoded.write(offset, position, 1_000, |piece| {
@@ -90,6 +94,7 @@ fn small_log(dir: &Path) -> (Arc<CommitLogSegments>, Vec<CqUnit>) {
     let log = CommitLogSegments::open(dir.join("commitlog"), SEGMENT, Arc::new(RealDisk));
     let log = Arc::new(log.unwrap_or_else(|e| panic!("{e}")));
     let segment = log.ensure(0).unwrap_or_else(|e| panic!("{e}"));
+
     let mut units = Vec::new();
     for offset in 0..20i64 {
         let position = units.iter().map(|unit: &CqUnit| unit.size as u64).sum();
@@ -113,30 +118,9 @@ pub fn queue(bytes: &[u8]) {
     };
     let dir = temp_dir();
     let (log, units) = small_log(dir.path());
-    let queue_dir = dir.path().join("consumequeue/t/0");
-    let base = u64::from(shape % 3) * QUEUE_FILE;
-    let made = fs::create_dir_all(&queue_dir).and_then(|()| {
-        for (n, part) in content.chunks(QUEUE_FILE as usize).take(3).enumerate() {
-            let mut part = part.to_vec();
-            if shape & 0x80 != 0 {
-                // Make most units valid, so that errors appear late in the processing.
-                for (unit, bytes) in units.iter().zip(part.chunks_exact_mut(UNIT)) {
-                    if bytes[0] & 3 != 0 {
-                        bytes.copy_from_slice(&unit.encode());
-                    }
-                }
-            }
-            if shape & 0x40 != 0 {
-                part.resize(QUEUE_FILE as usize, 0);
-            }
-            fs::write(
-                queue_dir.join(file_name(base + n as u64 * QUEUE_FILE)),
-                part,
-            )?;
-        }
-        Ok(())
-    });
-    made.unwrap_or_else(|e| panic!("{e}"));
+    write_queue_files(&dir.path().join("consumequeue/t/0"), shape, content, &units)
+        .unwrap_or_else(|e| panic!("{e}"));
+
     let root = dir.path().join("consumequeue");
     let disk = Arc::new(RealDisk);
     let light = LightQueueIndex::open(dir.path().join("light"), SEGMENT, disk.clone(), false);
@@ -144,29 +128,62 @@ pub fn queue(bytes: &[u8]) {
         ConsumeQueueStore::open(root, QUEUE_FILE, disk, log.clone(), 16, vec![1_000], light)
     });
     let Ok(queues) = queues else { return };
+
     let log_end = 20 * units[0].size as u64;
     queues.set_obsolete_from(log_end);
     let Ok(Some(queue)) = queues.find("t", 0) else {
         return;
     };
+
     let min = queue.min_offset();
     let max = queue.max_offset();
     assert!(0 <= min && min <= max, "{min}..{max}");
     for offset in min - 2..(max + 2).min(min + 100) {
-        let mut read = Vec::new();
-        let _ = queues.units(&queue, offset, 7, &mut read);
-        assert!(read.len() <= 7);
+        let mut read_units = Vec::new();
+        let _ = queues.units(&queue, offset, 7, &mut read_units);
+        assert!(read_units.len() <= 7);
     }
-    let found = crate::commit_log::scan::scan(&log, 0, log_end, |_, _, _| Ok(()));
+
+    let scanned_end = crate::commit_log::scan::scan(&log, 0, log_end, |_, _, _| Ok(()));
     assert_eq!(
-        found.ok(),
+        scanned_end.ok(),
         Some(log_end),
         "a damaged queue does not change the log"
     );
+
     let _ = queues.push(&queue, max, units[0]);
     assert_eq!(queue.max_offset(), max + 1);
     let _ = queues.write_dirty(u64::MAX);
     let _ = queues.expire(SEGMENT);
+}
+
+/// Writes `content` as up to three files of a queue. `shape` selects their start position, whether
+/// they contain valid `units`, and whether they have their full length.
+fn write_queue_files(
+    dir: &Path,
+    shape: u8,
+    content: &[u8],
+    units: &[CqUnit],
+) -> std::io::Result<()> {
+    fs::create_dir_all(dir)?;
+    let base = u64::from(shape % 3) * QUEUE_FILE;
+
+    for (n, chunk) in content.chunks(QUEUE_FILE as usize).take(3).enumerate() {
+        let mut file = chunk.to_vec();
+        if shape & 0x80 != 0 {
+            // Make most units valid, so that errors appear late in the processing.
+            for (unit, bytes) in units.iter().zip(file.chunks_exact_mut(UNIT)) {
+                if bytes[0] & 3 != 0 {
+                    bytes.copy_from_slice(&unit.encode());
+                }
+            }
+        }
+        if shape & 0x40 != 0 {
+            file.resize(QUEUE_FILE as usize, 0);
+        }
+        fs::write(dir.join(file_name(base + n as u64 * QUEUE_FILE)), file)?;
+    }
+    Ok(())
 }
 
 /// Reads an index file. The first byte selects how the last run ended, the rest is the content.
@@ -174,6 +191,7 @@ pub fn index(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {
         return;
     };
+
     let dir = temp_dir();
     let len = 40 + SLOTS as usize * 4 + MAX_INDEX as usize * 20;
     let mut content = content.to_vec();
@@ -186,48 +204,60 @@ pub fn index(bytes: &[u8]) {
     }
     let written = fs::write(dir.path().join("20261121000000000"), &content);
     written.unwrap_or_else(|e| panic!("{e}"));
-    let stop = match shape % 3 {
+
+    let shutdown = match shape % 3 {
         0 => LastShutdownForIndexRecovery::Clean,
         1 => LastShutdownForIndexRecovery::Killed,
         _ => LastShutdownForIndexRecovery::PowerLost(u64::from(shape)),
     };
-    let open = |stop| {
+    let open = |shutdown| {
         let disk = Arc::new(RealDisk);
         let clock = Arc::new(SystemClock);
-        IndexService::open(dir.path().to_owned(), SLOTS, MAX_INDEX, disk, clock, stop)
+        IndexService::open(
+            dir.path().to_owned(),
+            SLOTS,
+            MAX_INDEX,
+            disk,
+            clock,
+            shutdown,
+        )
     };
-    let Ok(service) = open(stop) else { return };
+    let Ok(service) = open(shutdown) else { return };
+
     for hash in 0..10 {
-        let found = service
+        let positions = service
             .query(hash, 64, i64::MIN, i64::MAX, u64::MAX)
             .unwrap_or_default();
-        assert!(found.len() <= 64);
+        assert!(positions.len() <= 64);
     }
+
+    // New entries must be found, whatever the file contained.
     let last = service.last_phy().unwrap_or(0);
-    let requests = (0..50u64).map(|n| PendingIndexEntry {
+    let entries = (0..50u64).map(|n| PendingIndexEntry {
         key_hash: 3,
         phy_offset: last.saturating_add(n),
         store_timestamp: 5_000,
     });
-    service.submit(requests);
+    service.submit(entries);
     let newest = last.saturating_add(49);
-    let found = service
+    let positions = service
         .query(3, 64, 5_000, 5_999, u64::MAX)
         .unwrap_or_default();
-    assert_eq!(found.first(), Some(&newest), "a new entry is found");
+    assert_eq!(positions.first(), Some(&newest), "a new entry is found");
+
     let _ = (service.write(), service.sync());
     drop(service);
-    if let Ok(again) = open(LastShutdownForIndexRecovery::Clean) {
-        let found = again
+    if let Ok(reopened) = open(LastShutdownForIndexRecovery::Clean) {
+        let positions = reopened
             .query(3, 64, 5_000, 5_999, u64::MAX)
             .unwrap_or_default();
         assert_eq!(
-            found.first(),
+            positions.first(),
             Some(&newest),
             "a new entry is found after a restart"
         );
-        let _ = again.truncate_to(last);
-        let _ = again.expire(u64::MAX);
+        let _ = reopened.truncate_to(last);
+        let _ = reopened.expire(u64::MAX);
     }
 }
 
@@ -236,22 +266,29 @@ pub fn checkpoint(bytes: &[u8]) {
     if let Some(table) = queue_table::decode(bytes) {
         assert!(table.queues.len() <= bytes.len() / 22);
     }
+
     let dir = temp_dir();
     let (first, second) = bytes.split_at(bytes.len().min(40));
     let written = fs::write(dir.path().join("checkpoint"), first)
         .and_then(|()| fs::write(dir.path().join("offsets"), second));
     written.unwrap_or_else(|e| panic!("{e}"));
-    let Ok((files, checkpoint, own)) = StoreCheckpointFiles::open(dir.path()) else {
+
+    let Ok((files, checkpoint, stored_offsets)) = StoreCheckpointFiles::open(dir.path()) else {
         return;
     };
     assert!(checkpoint.safe_timestamp() >= 0);
-    let mut offsets = own.unwrap_or_default();
+
+    let mut offsets = stored_offsets.unwrap_or_default();
     offsets.checkpoint = checkpoint;
     let written = files.write(&offsets);
     written.unwrap_or_else(|e| panic!("{e}"));
-    let again = StoreCheckpointFiles::open(dir.path());
-    let (_, read, own) = again.unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!((read, own), (checkpoint, Some(offsets)));
+
+    let (_, reread_checkpoint, reread_offsets) =
+        StoreCheckpointFiles::open(dir.path()).unwrap_or_else(|e| panic!("{e}"));
+    assert_eq!(
+        (reread_checkpoint, reread_offsets),
+        (checkpoint, Some(offsets))
+    );
 }
 
 /// Writes a file, and creates its directory.
@@ -271,12 +308,12 @@ fn with_crc(content: &[u8]) -> Vec<u8> {
 /// second.
 fn temp_dir() -> tempfile::TempDir {
     let shared = Path::new("/dev/shm");
-    let made = if shared.is_dir() {
+    let result = if shared.is_dir() {
         tempfile::tempdir_in(shared)
     } else {
         tempfile::tempdir()
     };
-    made.unwrap_or_else(|e| panic!("{e}"))
+    result.unwrap_or_else(|e| panic!("{e}"))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ const PAGE: usize = 4096;
 const SLOTS_PER_PAGE: u32 = (PAGE / 4) as u32;
 /// Entries are kept in memory until there are this many bytes, then they are written.
 const ENTRY_BUFFER: usize = 1 << 20;
-/// Most adjacent slot pages that are written with one call.
+/// Maximum number of adjacent slot pages that are written with one call.
 const MAX_PAGES_PER_WRITE: usize = 64;
 /// The slot pages are removed from memory after this many writes without a new entry.
 const IDLE_WRITES: u32 = 10;
@@ -145,7 +145,7 @@ struct IndexFile {
     header: IndexHeader,
     hash_slot_pages: Vec<Option<IndexHashSlotPage>>,
     /// Encoded entries that are not in the file yet. The first one has the number
-    /// `first_unwritten_index`.
+    /// [`Self::first_unwritten_entry_number`].
     unwritten_entries: Vec<u8>,
     first_unwritten_entry_number: i32,
     has_unwritten_changes: bool,
@@ -156,7 +156,7 @@ struct IndexFile {
 impl IndexFile {
     fn create(
         path: PathBuf,
-        shape: IndexFileCapacity,
+        layout: IndexFileCapacity,
         header: IndexHeader,
     ) -> Result<Self, StoreError> {
         let file = OpenOptions::new()
@@ -165,13 +165,13 @@ impl IndexFile {
             .create(true)
             .truncate(false)
             .open(&path)
-            .and_then(|f| f.set_len(shape.len()).map(|()| f))
+            .and_then(|f| f.set_len(layout.len()).map(|()| f))
             .map_err(|e| StoreError::io("create", &path, e))?;
-        Ok(Self::new(path, file, shape, header))
+        Ok(Self::new(path, file, layout, header))
     }
 
     fn new(path: PathBuf, file: File, layout: IndexFileCapacity, header: IndexHeader) -> Self {
-        let first_unwritten_index = header.index_count;
+        let first_unwritten_entry_number = header.index_count;
         Self {
             path,
             file: file.into(),
@@ -179,40 +179,43 @@ impl IndexFile {
             header,
             hash_slot_pages: Vec::new(),
             unwritten_entries: Vec::new(),
-            first_unwritten_entry_number: first_unwritten_index,
+            first_unwritten_entry_number,
             has_unwritten_changes: false,
             needs_fsync: false,
             idle_write_rounds: 0,
         }
     }
 
-    fn open(path: PathBuf, shape: IndexFileCapacity) -> Result<Option<Self>, StoreError> {
+    /// Opens an existing file. Returns `None` if its size does not match `layout`.
+    fn open(path: PathBuf, layout: IndexFileCapacity) -> Result<Option<Self>, StoreError> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .open(&path)
             .map_err(|e| StoreError::io("open", &path, e))?;
+
         let length = file
             .metadata()
             .map_err(|e| StoreError::io("look at", &path, e))?
             .len();
-        if length != shape.len() {
-            tracing::warn!(path = %path.display(), length, expected = shape.len(), "ignoring an index file whose size does not match the configuration");
+        if length != layout.len() {
+            tracing::warn!(path = %path.display(), length, expected = layout.len(), "ignoring an index file whose size does not match the configuration");
             return Ok(None);
         }
+
         let mut bytes = [0; HEADER as usize];
         read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
         let header = IndexHeader::decode(&bytes);
-        if header.index_count as u32 > shape.max_entries
+        let is_impossible = header.index_count as u32 > layout.max_entries
             || header.begin_phy_offset < 0
-            || header.begin_phy_offset > header.end_phy_offset
-        {
+            || header.begin_phy_offset > header.end_phy_offset;
+        if is_impossible {
             return Err(StoreError::Damaged(format!(
                 "index file {} has an impossible header",
                 path.display()
             )));
         }
-        Ok(Some(Self::new(path, file, shape, header)))
+        Ok(Some(Self::new(path, file, layout, header)))
     }
 
     /// The file's name as a number.
@@ -224,32 +227,38 @@ impl IndexFile {
         self.header.index_count as u32 >= self.layout.max_entries
     }
 
+    /// Returns the page that contains a hash slot, and reads it from the file if necessary.
     fn page(&mut self, slot: u32) -> io::Result<&mut IndexHashSlotPage> {
-        let number = (slot / SLOTS_PER_PAGE) as usize;
+        let page_index = (slot / SLOTS_PER_PAGE) as usize;
         if self.hash_slot_pages.is_empty() {
             self.hash_slot_pages
                 .resize_with((self.layout.hash_slots as usize * 4).div_ceil(PAGE), || {
                     None
                 });
         }
-        let len = PAGE.min(self.layout.hash_slots as usize * 4 - number * PAGE);
-        let place = &mut self.hash_slot_pages[number];
-        if place.is_none() {
+
+        let len = PAGE.min(self.layout.hash_slots as usize * 4 - page_index * PAGE);
+        let cached_page = &mut self.hash_slot_pages[page_index];
+        if cached_page.is_none() {
             let mut bytes = Box::new([0; PAGE]);
             read_full_at(
                 &self.file,
                 &mut bytes[..len],
-                HEADER + (number * PAGE) as u64,
+                HEADER + (page_index * PAGE) as u64,
             )?;
-            *place = Some(IndexHashSlotPage {
+            *cached_page = Some(IndexHashSlotPage {
                 bytes,
                 dirty: false,
             });
         }
-        place.as_mut().ok_or_else(|| io::ErrorKind::NotFound.into())
+        cached_page
+            .as_mut()
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn valid(&self, number: i32) -> i32 {
+    /// Returns `number` if the file has an entry with that number. Otherwise returns 0, which ends
+    /// a chain.
+    fn checked_entry_number(&self, number: i32) -> i32 {
         if number > 0 && number < self.header.index_count {
             number
         } else {
@@ -260,7 +269,7 @@ impl IndexFile {
     fn slot(&mut self, slot: u32) -> io::Result<i32> {
         let at = (slot % SLOTS_PER_PAGE) as usize * 4;
         let number = i32_at(&self.page(slot)?.bytes[..], at).unwrap_or(0);
-        Ok(self.valid(number))
+        Ok(self.checked_entry_number(number))
     }
 
     fn set_slot(&mut self, slot: u32, number: i32) -> io::Result<()> {
@@ -282,13 +291,15 @@ impl IndexFile {
         if self.unwritten_entries.len() >= ENTRY_BUFFER {
             self.write_entries(disk)?;
         }
+
         let slot = hash as u32 % self.layout.hash_slots;
-        let previous_index = self.slot(slot)?;
+        let previous_number = self.slot(slot)?;
         let number = self.header.index_count;
         if number <= 1 {
             self.header.begin_phy_offset = phy_offset;
             self.header.begin_timestamp = store_timestamp;
         }
+
         let time_diff_seconds = (store_timestamp.saturating_sub(self.header.begin_timestamp) / 1000)
             .clamp(0, i64::from(i32::MAX)) as i32;
         self.unwritten_entries.extend_from_slice(
@@ -296,12 +307,13 @@ impl IndexFile {
                 key_hash: hash,
                 phy_offset,
                 time_diff_seconds,
-                previous_entry_in_slot: previous_index,
+                previous_entry_in_slot: previous_number,
             }
             .encode(),
         );
         self.set_slot(slot, number)?;
-        if previous_index == 0 {
+
+        if previous_number == 0 {
             self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
         }
         self.header.index_count += 1;
@@ -335,14 +347,17 @@ impl IndexFile {
             }
             return Ok(());
         }
+
         self.idle_write_rounds = 0;
         self.write_entries(disk)?;
-        let slots = self.layout.hash_slots as usize * 4;
+
+        // Write each run of adjacent dirty pages with as few calls as possible.
+        let slots_len = self.layout.hash_slots as usize * 4;
         let is_dirty = |page: &Option<IndexHashSlotPage>| page.as_ref().is_some_and(|p| p.dirty);
         let runs = self
             .hash_slot_pages
             .chunk_by_mut(|a, b| is_dirty(a) == is_dirty(b));
-        let mut at = 0;
+        let mut run_start = 0;
         let mut bytes = Vec::new();
         for pages in runs.flat_map(|run| run.chunks_mut(MAX_PAGES_PER_WRITE)) {
             if is_dirty(&pages[0]) {
@@ -350,15 +365,16 @@ impl IndexFile {
                 for page in pages.iter().flatten() {
                     bytes.extend_from_slice(&page.bytes[..]);
                 }
-                bytes.truncate(slots - at);
-                write_all_at(disk, &self.file, &bytes, HEADER + at as u64)?;
+                bytes.truncate(slots_len - run_start);
+                write_all_at(disk, &self.file, &bytes, HEADER + run_start as u64)?;
                 pages
                     .iter_mut()
                     .flatten()
                     .for_each(|page| page.dirty = false);
             }
-            at += pages.len() * PAGE;
+            run_start += pages.len() * PAGE;
         }
+
         write_all_at(disk, &self.file, &self.header.encode(), 0)?;
         self.has_unwritten_changes = false;
         self.needs_fsync = true;
@@ -375,10 +391,10 @@ impl IndexFile {
 
     fn entry(&self, number: i32) -> io::Result<Option<IndexEntry>> {
         if number >= self.first_unwritten_entry_number {
-            let at = (number - self.first_unwritten_entry_number) as usize * ENTRY;
+            let start = (number - self.first_unwritten_entry_number) as usize * ENTRY;
             return Ok(self
                 .unwritten_entries
-                .get(at..at + ENTRY)
+                .get(start..start + ENTRY)
                 .and_then(IndexEntry::decode));
         }
         let mut bytes = [0; ENTRY];
@@ -390,18 +406,20 @@ impl IndexFile {
         })
     }
 
-    /// Reads a slot without keeping its page in memory, for files that are no longer written.
+    /// Reads a slot without caching its page, for files that are no longer written.
     fn peek_slot(&self, slot: u32) -> io::Result<i32> {
         if let Some(Some(page)) = self.hash_slot_pages.get((slot / SLOTS_PER_PAGE) as usize) {
-            return Ok(self.valid(
+            return Ok(self.checked_entry_number(
                 i32_at(&page.bytes[..], (slot % SLOTS_PER_PAGE) as usize * 4).unwrap_or(0),
             ));
         }
         let mut bytes = [0; 4];
         read_full_at(&self.file, &mut bytes, HEADER + u64::from(slot) * 4)?;
-        Ok(self.valid(i32::from_be_bytes(bytes)))
+        Ok(self.checked_entry_number(i32::from_be_bytes(bytes)))
     }
 
+    /// Adds to `out` the positions below `below` of the records that have this key hash and were
+    /// stored in `begin..=end`, newest first, until `out` has `max` positions.
     fn query(
         &self,
         hash: i32,
@@ -417,94 +435,116 @@ impl IndexFile {
             let Some(entry) = self.entry(number)? else {
                 break;
             };
+
             // Only whole seconds are stored, so the real time is within the second that starts
             // here.
-            let seconds = i64::from(entry.time_diff_seconds) * 1000;
-            let time = self.header.begin_timestamp.saturating_add(seconds);
-            let second = time..=time.saturating_add(999);
-            if entry.key_hash == hash
-                && entry.phy_offset >= 0
-                && *second.end() >= begin
-                && *second.start() <= end
-            {
+            let time_diff_ms = i64::from(entry.time_diff_seconds) * 1000;
+            let time = self.header.begin_timestamp.saturating_add(time_diff_ms);
+            let is_in_time_range = time.saturating_add(999) >= begin && time <= end;
+            if entry.key_hash == hash && entry.phy_offset >= 0 && is_in_time_range {
                 let phy_offset = entry.phy_offset as u64;
                 if phy_offset < below && !out.contains(&phy_offset) {
                     out.push(phy_offset);
                 }
             }
+
             if entry.previous_entry_in_slot >= number {
                 break;
             }
-            number = self.valid(entry.previous_entry_in_slot);
+            number = self.checked_entry_number(entry.previous_entry_in_slot);
         }
         Ok(())
     }
 
-    /// Repairs the file after an unclean stop. The chains are rebuilt from the entries if a slot
-    /// points to an entry that the header does not count. They are also rebuilt if the machine went
-    /// down; then only entries of records below `trusted` are kept.
-    fn repair(&mut self, trusted: Option<u64>, disk: &dyn Disk) -> io::Result<()> {
+    /// Repairs the file after an unclean shutdown. The chains are rebuilt from the entries if a
+    /// slot points to an entry that the header does not count. They are also rebuilt if
+    /// `trusted_until` is given, as after a power loss; then only entries of records below that
+    /// position are kept.
+    fn repair(&mut self, trusted_until: Option<u64>, disk: &dyn Disk) -> io::Result<()> {
         // Data of the last process may not be on disk yet.
         self.needs_fsync = true;
+
         let mut slots = vec![0; self.layout.hash_slots as usize * 4];
         read_full_at(&self.file, &mut slots, HEADER)?;
         let count = self.header.index_count;
-        let beyond = |slot: &[u8]| i32_at(slot, 0).is_none_or(|n| !(0..count).contains(&n));
-        if trusted.is_none() && !slots.chunks_exact(4).any(beyond) {
+        let is_out_of_range =
+            |slot: &[u8]| i32_at(slot, 0).is_none_or(|n| !(0..count).contains(&n));
+        if trusted_until.is_none() && !slots.chunks_exact(4).any(is_out_of_range) {
             return Ok(());
         }
         tracing::warn!(path = %self.path.display(), entries = count - 1, "an index file is incomplete, rebuilding its chains");
-        slots.fill(0);
-        self.header.hash_slot_count = 0;
-        let mut bytes = vec![0; ENTRY * 4096];
-        let mut number = 1;
-        let mut last_phy = self.header.begin_phy_offset;
-        let mut seconds = 0;
-        'entries: while number < count {
-            let n = ((count - number) as usize).min(4096) * ENTRY;
-            let n = read_full_at(&self.file, &mut bytes[..n], self.layout.entry_at(number))?
-                / ENTRY
-                * ENTRY;
-            let mut kept = 0;
-            for bytes in bytes[..n].chunks_exact_mut(ENTRY) {
-                let Some(entry) = IndexEntry::decode(bytes) else {
-                    break;
-                };
-                // Positions never decrease within a file. In a page that was lost they are 0.
-                let lost = entry.phy_offset < last_phy;
-                if lost || trusted.is_some_and(|to| entry.phy_offset >= to as i64) {
-                    break;
-                }
-                (last_phy, seconds) = (entry.phy_offset, entry.time_diff_seconds);
-                let slot = (entry.key_hash as u32 % self.layout.hash_slots) as usize * 4;
-                if slots[slot..slot + 4] == [0; 4] {
-                    self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
-                }
-                bytes[16..].copy_from_slice(&slots[slot..slot + 4]);
-                slots[slot..slot + 4].copy_from_slice(&(number + kept).to_be_bytes());
-                kept += 1;
-            }
-            write_all_at(
-                disk,
-                &self.file,
-                &bytes[..kept as usize * ENTRY],
-                self.layout.entry_at(number),
-            )?;
-            number += kept;
-            if kept as usize * ENTRY < n || n == 0 {
-                break 'entries;
-            }
-        }
-        if number < count {
-            self.header.index_count = number;
-            self.header.end_phy_offset = last_phy;
-            let seconds = i64::from(seconds) * 1000;
-            self.header.end_timestamp = self.header.begin_timestamp.saturating_add(seconds);
-        }
+        self.rebuild_chains(&mut slots, trusted_until, disk)?;
+
         self.first_unwritten_entry_number = self.header.index_count;
         write_all_at(disk, &self.file, &slots, HEADER)?;
         write_all_at(disk, &self.file, &self.header.encode(), 0)?;
         self.needs_fsync = true;
+        Ok(())
+    }
+
+    /// Links the entries of the file again, and fills `slots` with the heads of their chains. Stops
+    /// at the first entry that is lost or not below `trusted_until`, and updates the header to end
+    /// there.
+    fn rebuild_chains(
+        &mut self,
+        slots: &mut [u8],
+        trusted_until: Option<u64>,
+        disk: &dyn Disk,
+    ) -> io::Result<()> {
+        const ENTRIES_PER_BATCH: usize = 4096;
+
+        slots.fill(0);
+        self.header.hash_slot_count = 0;
+
+        let count = self.header.index_count;
+        let mut buffer = vec![0; ENTRY * ENTRIES_PER_BATCH];
+        let mut number = 1;
+        let mut last_phy_offset = self.header.begin_phy_offset;
+        let mut last_time_diff_seconds = 0;
+        while number < count {
+            let batch_position = self.layout.entry_at(number);
+            let max_len = ((count - number) as usize).min(ENTRIES_PER_BATCH) * ENTRY;
+            let read_len = read_full_at(&self.file, &mut buffer[..max_len], batch_position)?;
+            let batch_len = read_len / ENTRY * ENTRY;
+
+            let mut kept_count = 0;
+            for bytes in buffer[..batch_len].chunks_exact_mut(ENTRY) {
+                let Some(entry) = IndexEntry::decode(bytes) else {
+                    break;
+                };
+                // Positions never decrease within a file. In a page that was lost they are 0.
+                let is_lost = entry.phy_offset < last_phy_offset;
+                if is_lost || trusted_until.is_some_and(|to| entry.phy_offset >= to as i64) {
+                    break;
+                }
+                last_phy_offset = entry.phy_offset;
+                last_time_diff_seconds = entry.time_diff_seconds;
+
+                // Make the entry the head of its slot's chain.
+                let slot_start = (entry.key_hash as u32 % self.layout.hash_slots) as usize * 4;
+                let slot = &mut slots[slot_start..slot_start + 4];
+                if *slot == [0; 4] {
+                    self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
+                }
+                bytes[16..].copy_from_slice(slot);
+                slot.copy_from_slice(&(number + kept_count).to_be_bytes());
+                kept_count += 1;
+            }
+
+            let kept_len = kept_count as usize * ENTRY;
+            write_all_at(disk, &self.file, &buffer[..kept_len], batch_position)?;
+            number += kept_count;
+            if kept_len < batch_len || batch_len == 0 {
+                break;
+            }
+        }
+
+        if number < count {
+            self.header.index_count = number;
+            self.header.end_phy_offset = last_phy_offset;
+            let time_diff_ms = i64::from(last_time_diff_seconds) * 1000;
+            self.header.end_timestamp = self.header.begin_timestamp.saturating_add(time_diff_ms);
+        }
         Ok(())
     }
 }
@@ -516,7 +556,7 @@ pub(crate) struct PendingIndexEntry {
     pub(crate) store_timestamp: i64,
 }
 
-/// How the last run ended.
+/// How the last run of the store ended, which decides how the index is repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LastShutdownForIndexRecovery {
     Clean,
@@ -528,6 +568,8 @@ pub(crate) enum LastShutdownForIndexRecovery {
 }
 
 impl LastShutdownForIndexRecovery {
+    /// Returns `None` if the newest file needs no repair, or else the argument for
+    /// [`IndexFile::repair`].
     fn repair(self) -> Option<Option<u64>> {
         match self {
             LastShutdownForIndexRecovery::Clean => None,
@@ -540,8 +582,8 @@ impl LastShutdownForIndexRecovery {
 /// The files of an index, oldest first.
 #[derive(Default)]
 struct IndexFileSet {
-    /// Full files, which do not change any more. Queries keep them by `Arc`, so a query neither
-    /// waits for writes nor fails when a file is deleted.
+    /// Full files, which do not change any more. Queries hold them through an `Arc`, so a query
+    /// neither waits for writes nor fails when a file is deleted.
     sealed: Vec<Arc<IndexFile>>,
     /// The newest file, which receives new entries.
     active: Option<IndexFile>,
@@ -555,15 +597,15 @@ impl IndexFileSet {
             .chain(self.sealed.iter().rev().map(|file| &**file))
     }
 
-    /// After the active file was removed, makes the newest of the others active.
-    fn reopen(&mut self, shape: IndexFileCapacity) -> Result<(), StoreError> {
+    /// After [`Self::active`] was removed, makes the newest of [`Self::sealed`] the active file.
+    fn reopen(&mut self, layout: IndexFileCapacity) -> Result<(), StoreError> {
         if self.active.is_none()
             && let Some(last) = self.sealed.pop()
         {
             self.active = match Arc::try_unwrap(last) {
                 Ok(file) => Some(file),
                 // A query is still using it. Open the file a second time.
-                Err(shared) => retry_on_shortage(|| IndexFile::open(shared.path.clone(), shape))?,
+                Err(shared) => retry_on_shortage(|| IndexFile::open(shared.path.clone(), layout))?,
             };
         }
         Ok(())
@@ -590,48 +632,25 @@ impl IndexService {
         max_index: u32,
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
-        stop: LastShutdownForIndexRecovery,
+        last_shutdown: LastShutdownForIndexRecovery,
     ) -> Result<Self, StoreError> {
         let layout = IndexFileCapacity {
             hash_slots: slots.max(1),
             max_entries: max_index.max(2),
         };
         fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
-        let mut names = Vec::new();
-        for entry in fs::read_dir(&dir).map_err(|e| StoreError::io("list", &dir, e))? {
-            let name = entry
-                .map_err(|e| StoreError::io("list", &dir, e))?
-                .file_name();
-            if let Some(name) = name
-                .to_str()
-                .filter(|n| n.len() == 17 && n.bytes().all(|b| b.is_ascii_digit()))
-            {
-                names.push(name.to_owned());
-            }
-        }
-        names.sort_unstable();
-        let mut files = Vec::new();
-        for name in names {
-            let path = dir.join(name);
-            match IndexFile::open(path.clone(), layout) {
-                Ok(file) => files.extend(file),
-                // Remove a damaged file. Its entries are rebuilt from the log.
-                Err(StoreError::Damaged(text)) => {
-                    tracing::warn!(text, "the file is removed");
-                    fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
-                }
-                Err(e) => return Err(e),
-            }
-        }
-        let mut active = files.pop();
-        if let (Some(trusted), Some(last)) = (stop.repair(), &mut active) {
-            last.repair(trusted, &*disk)
-                .map_err(|e| StoreError::io("repair", &last.path, e))?;
+
+        let mut sealed = open_index_files(&dir, layout)?;
+        let mut active = sealed.pop();
+        if let (Some(trusted_until), Some(file)) = (last_shutdown.repair(), &mut active) {
+            file.repair(trusted_until, &*disk)
+                .map_err(|e| StoreError::io("repair", &file.path, e))?;
         }
         let files = IndexFileSet {
-            sealed: files.into_iter().map(Arc::new).collect(),
+            sealed: sealed.into_iter().map(Arc::new).collect(),
             active,
         };
+
         let service = Self {
             dir,
             layout,
@@ -643,6 +662,8 @@ impl IndexService {
             last_indexed_phy_offset: AtomicU64::new(u64::MAX),
             last_indexed_timestamp: AtomicI64::new(0),
         };
+
+        // Continue after the last entry of the newest file that has entries.
         if let Some(last) = service
             .files
             .lock()
@@ -702,8 +723,9 @@ impl IndexService {
                 self.pending_entry_count.store(0, Ordering::Relaxed);
                 return Ok(());
             }
-            for (i, request) in batch.iter().enumerate() {
-                if let Err(e) = self.put(files, request) {
+
+            for (i, entry) in batch.iter().enumerate() {
+                if let Err(e) = self.put(files, entry) {
                     // Keep the remaining entries, in order, for the next attempt.
                     let mut pending = self.pending_entries.lock();
                     let newer = std::mem::take(&mut *pending);
@@ -715,42 +737,51 @@ impl IndexService {
         }
     }
 
-    fn put(&self, files: &mut IndexFileSet, request: &PendingIndexEntry) -> Result<(), StoreError> {
-        if let Some(full) = files.active.as_mut().filter(|file| file.is_full()) {
-            full.write(&*self.disk)
-                .map_err(|e| StoreError::io("write", &full.path, e))?;
-            full.sync(&*self.disk)
-                .map_err(|e| StoreError::sync(&full.path, e))?;
-            full.hash_slot_pages = Vec::new();
-            full.unwritten_entries = Vec::new();
+    /// Adds one entry to the active file. Seals that file first if it is full, and creates a new
+    /// one.
+    fn put(&self, files: &mut IndexFileSet, entry: &PendingIndexEntry) -> Result<(), StoreError> {
+        if let Some(full_file) = files.active.as_mut().filter(|file| file.is_full()) {
+            full_file
+                .write(&*self.disk)
+                .map_err(|e| StoreError::io("write", &full_file.path, e))?;
+            full_file
+                .sync(&*self.disk)
+                .map_err(|e| StoreError::sync(&full_file.path, e))?;
+            full_file.hash_slot_pages = Vec::new();
+            full_file.unwritten_entries = Vec::new();
             files.sealed.extend(files.active.take().map(Arc::new));
         }
+
         let active = match &mut files.active {
             Some(active) => active,
-            none => {
+            vacant => {
                 let previous = files.sealed.last();
                 let path = self.new_path(previous);
                 let header = previous.map(|file| file.header).unwrap_or_default();
-                let new = none.insert(IndexFile::create(path, self.layout, header.successor())?);
-                // After a kill, upstream indexes all records that it replays again, except those
-                // before the end in the newest header (`IndexService.buildIndex`).
-                write_all_at(&*self.disk, &new.file, &new.header.encode(), 0)
-                    .map_err(|e| StoreError::io("write", &new.path, e))?;
-                new
+                let new_file =
+                    vacant.insert(IndexFile::create(path, self.layout, header.successor())?);
+                // Write the header at once. After a kill, upstream indexes every record that it
+                // replays, except those before the end position in the newest header
+                // (`IndexService.buildIndex`).
+                write_all_at(&*self.disk, &new_file.file, &new_file.header.encode(), 0)
+                    .map_err(|e| StoreError::io("write", &new_file.path, e))?;
+                new_file
             }
         };
+
         active
             .put(
-                request.key_hash,
-                request.phy_offset as i64,
-                request.store_timestamp,
+                entry.key_hash,
+                entry.phy_offset as i64,
+                entry.store_timestamp,
                 &*self.disk,
             )
             .map_err(|e| StoreError::io("write", &active.path, e))?;
+
         self.last_indexed_phy_offset
-            .store(request.phy_offset, Ordering::Release);
+            .store(entry.phy_offset, Ordering::Release);
         self.last_indexed_timestamp
-            .store(request.store_timestamp, Ordering::Release);
+            .store(entry.store_timestamp, Ordering::Release);
         Ok(())
     }
 
@@ -811,35 +842,39 @@ impl IndexService {
         end: i64,
         below: u64,
     ) -> Result<Vec<u64>, StoreError> {
-        let wanted = |f: &IndexFile| f.header.index_count > 1 && f.header.overlaps(begin, end);
-        let mut found = Vec::new();
+        let is_relevant = |f: &IndexFile| f.header.index_count > 1 && f.header.overlaps(begin, end);
+        let mut positions = Vec::new();
+        // Returns whether more positions are needed.
         let mut read = |file: &IndexFile| {
-            file.query(hash, max, begin, end, below, &mut found)
+            file.query(hash, max, begin, end, below, &mut positions)
                 .map_err(|e| StoreError::io("read", &file.path, e))?;
-            Ok::<bool, StoreError>(found.len() < max)
+            Ok::<bool, StoreError>(positions.len() < max)
         };
+
+        // Read the active file under the lock, and the sealed files after releasing it.
         let sealed: Vec<Arc<IndexFile>> = {
             let mut files = self.files.lock();
             self.catch_up_locked(&mut files)?;
-            if let Some(active) = files.active.as_ref().filter(|f| wanted(f))
+            if let Some(active) = files.active.as_ref().filter(|f| is_relevant(f))
                 && !read(active)?
             {
-                return Ok(found);
+                return Ok(positions);
             }
             files
                 .sealed
                 .iter()
                 .rev()
-                .filter(|f| wanted(f))
+                .filter(|f| is_relevant(f))
                 .cloned()
                 .collect()
         };
+
         for file in &sealed {
             if !read(file)? {
                 break;
             }
         }
-        Ok(found)
+        Ok(positions)
     }
 
     /// Removes entries from `position` on, because other records will be written there.
@@ -848,13 +883,16 @@ impl IndexService {
         self.pending_entries
             .lock()
             .retain(|r| r.phy_offset < position);
-        let begins_beyond = |f: &mut IndexFile| {
+
+        let has_no_earlier_entry = |f: &mut IndexFile| {
             f.header.index_count <= 1 || f.header.begin_phy_offset >= position as i64
         };
-        while let Some(gone) = files.active.take_if(begins_beyond) {
-            fs::remove_file(&gone.path).map_err(|e| StoreError::io("remove", &gone.path, e))?;
+        while let Some(removed) = files.active.take_if(has_no_earlier_entry) {
+            fs::remove_file(&removed.path)
+                .map_err(|e| StoreError::io("remove", &removed.path, e))?;
             files.reopen(self.layout)?;
         }
+
         if let Some(last) = &mut files.active
             && last.header.end_phy_offset >= position as i64
         {
@@ -864,11 +902,13 @@ impl IndexService {
             last.hash_slot_pages = Vec::new();
             last.repair(Some(position), &*self.disk).map_err(io)?;
         }
-        let last = files
+
+        let last_phy_offset = files
             .active
             .as_ref()
             .map_or(u64::MAX, |f| f.header.end_phy_offset as u64);
-        self.last_indexed_phy_offset.store(last, Ordering::Release);
+        self.last_indexed_phy_offset
+            .store(last_phy_offset, Ordering::Release);
         Ok(())
     }
 
@@ -898,8 +938,9 @@ impl IndexService {
         names
     }
 
-    /// Whether files are missing whose records still exist: a file between two others, or an older
-    /// one while the log contains earlier records.
+    /// Whether any of the `expected` files is missing although its records still exist. That is the
+    /// case for a file between two others, and for an older file while the log contains earlier
+    /// records.
     pub(crate) fn lost_files(&self, expected: &[u64], log_min: u64) -> bool {
         let names = self.names();
         let (Some(oldest), Some(newest)) = (names.first(), names.last()) else {
@@ -910,6 +951,7 @@ impl IndexService {
             let oldest = files.newest_first().last();
             oldest.map_or(0, |oldest| oldest.header.begin_phy_offset as u64)
         };
+
         expected
             .iter()
             .filter(|name| *name < newest && !names.contains(name))
@@ -921,13 +963,14 @@ impl IndexService {
     pub(crate) fn clear(&self, expected: &[u64]) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.pending_entries.lock().clear();
+
         let IndexFileSet { sealed, active } = std::mem::take(&mut *files);
-        let held = sealed
+        let open_paths = sealed
             .iter()
             .map(|file| &**file)
             .chain(&active)
             .map(|file| file.path.clone());
-        for path in held.chain(expected.iter().map(|name| self.path_of(*name))) {
+        for path in open_paths.chain(expected.iter().map(|name| self.path_of(*name))) {
             match fs::remove_file(&path) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => {
                     return Err(StoreError::io("remove", path, e));
@@ -935,6 +978,7 @@ impl IndexService {
                 _ => {}
             }
         }
+
         self.last_indexed_phy_offset
             .store(u64::MAX, Ordering::Release);
         Ok(())
@@ -950,6 +994,38 @@ impl IndexService {
         headers.reverse();
         headers
     }
+}
+
+/// Opens the index files in `dir`, oldest first. Deletes those that are damaged.
+fn open_index_files(dir: &Path, layout: IndexFileCapacity) -> Result<Vec<IndexFile>, StoreError> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {
+        let file_name = entry
+            .map_err(|e| StoreError::io("list", dir, e))?
+            .file_name();
+        if let Some(name) = file_name
+            .to_str()
+            .filter(|n| n.len() == 17 && n.bytes().all(|b| b.is_ascii_digit()))
+        {
+            names.push(name.to_owned());
+        }
+    }
+    names.sort_unstable();
+
+    let mut files = Vec::new();
+    for name in names {
+        let path = dir.join(name);
+        match IndexFile::open(path.clone(), layout) {
+            Ok(file) => files.extend(file),
+            // Remove a damaged file. Its entries are rebuilt from the log.
+            Err(StoreError::Damaged(text)) => {
+                tracing::warn!(text, "the file is removed");
+                fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(files)
 }
 
 pub(crate) fn index_dir(root: &Path) -> PathBuf {

@@ -1,11 +1,12 @@
-//! Converts the store of a member of a Java DLedger group into the beginning of one of our groups.
+//! Converts the store of a member of a Java DLedger group into the initial store of one of our
+//! groups.
 //!
-//! An entry of the library DLedger has a header of the same size as a [`RaftFrameHeader`], and one record
-//! as its body. So only headers and padding change, and every message keeps its position.
+//! An entry of the DLedger library has a header of the same size as a [`RaftFrameHeader`], and one
+//! record as its body. So only headers and padding change, and every message keeps its position.
 //!
-//! The result is a copy, and the Java store is only read. The copy has the file [`CONVERTING`] from
-//! before its first byte until all of it is on disk. No broker starts on such a directory, and the
-//! next conversion begins it again.
+//! The result is a copy; the Java store is only read. The copy contains the marker file
+//! [`CONVERTING`] from before its first byte is written until all of it is durable. No broker
+//! starts on a directory with this marker, and the next conversion starts over.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -26,13 +27,14 @@ use crate::recovery::format_check::{
 };
 use crate::store::{StoreDirLock, lock};
 
-/// The end of the log is searched in so many files, as by `DLedgerMmapFileStore.recover`.
+/// Number of newest files in which the end of the log is searched, as in
+/// `DLedgerMmapFileStore.recover`.
 const RECOVERED_FILES: usize = 3;
 /// Size of reads and writes of the log.
 const LOG_BUFFER: usize = 1 << 20;
-/// Other files are copied in parts of this size. Parts with only zeros stay holes.
+/// Files other than the log are copied in parts of this size. Parts with only zeros stay holes.
 const COPY_BUFFER: usize = 64 << 10;
-/// What a directory may contain and still count as empty.
+/// Names that the target directory may contain and still be considered empty.
 const IGNORED_IN_TARGET: [&str; 2] = ["lock", "lost+found"];
 
 /// Where a member of a Java DLedger group has its files.
@@ -49,7 +51,7 @@ pub struct JavaDLedgerPaths {
 }
 
 impl JavaDLedgerPaths {
-    /// The default places in this `storePathRootDir`.
+    /// The default paths of a member whose `storePathRootDir` is `root`.
     pub fn new(root: &Path, member: &str) -> Self {
         Self {
             root: root.to_owned(),
@@ -64,7 +66,8 @@ fn member_dir(root: &Path, member: &str) -> PathBuf {
     root.join(format!("dledger-{member}"))
 }
 
-/// The store of a stopped member of a Java DLedger group. No broker starts on it while this exists.
+/// The store of a stopped member of a Java DLedger group. It is locked, so no broker can start on
+/// it while this value exists.
 pub struct JavaDLedgerStore {
     paths: JavaDLedgerPaths,
     /// The files of the log, with the position of their first byte.
@@ -75,21 +78,23 @@ pub struct JavaDLedgerStore {
 }
 
 impl JavaDLedgerStore {
-    /// Finds the last whole entry of the log.
+    /// Locks the store and finds the last complete entry of its log.
     ///
     /// # Errors
     ///
-    /// If a broker uses the store, it has no such log, or it cannot be read.
+    /// If a broker is using the store, if the store has no DLedger log, or if it cannot be read.
     pub fn open(paths: JavaDLedgerPaths) -> Result<Self, StoreError> {
-        let own = member_dir(&paths.root, &paths.self_id);
-        if !own.is_dir() || !list_log(&[&own])?.is_empty() {
+        let member_path = member_dir(&paths.root, &paths.self_id);
+        if !member_path.is_dir() || !list_log(&[&member_path])?.is_empty() {
             return Err(StoreError::Invalid(format!(
                 "{} is not the directory of a member of a Java DLedger group",
-                own.display()
+                member_path.display()
             )));
         }
+
         let _lock = lock(&paths.root)?;
         check_supported_tables(&paths.root)?;
+
         let files = list_log(&paths.data_dirs)?;
         let file_size = match files.first() {
             Some((_, path)) => metadata(path)?.len(),
@@ -102,24 +107,29 @@ impl JavaDLedgerStore {
             last_entry_header: None,
             _lock,
         };
-        let mut first = store
-            .log_files_with_start_offset
-            .len()
-            .saturating_sub(RECOVERED_FILES);
-        while first > 0 && !begins_java_entry(&store.log_files_with_start_offset[first].1)? {
-            first -= 1;
+        store.last_entry_header = store.find_last_entry()?;
+        Ok(store)
+    }
+
+    /// Returns the header of the last complete entry of the log.
+    fn find_last_entry(&self) -> Result<Option<RaftFrameHeader>, StoreError> {
+        // Start with one of the newest files, or an earlier one if that has no entry.
+        let files = &self.log_files_with_start_offset;
+        let mut first_file = files.len().saturating_sub(RECOVERED_FILES);
+        while first_file > 0 && !begins_java_entry(&files[first_file].1)? {
+            first_file -= 1;
         }
+
         let mut before_last = None;
         let mut last = None;
         let mut is_torn = false;
-        store.read_entries(first, |frame, body| {
+        self.read_entries(first_file, |frame, body| {
             before_last = last.replace(*frame);
             // No checksum covers the properties, which a crash may have left unwritten.
             is_torn = record::StoredRecord::parse(body, false).is_some_and(|r| r.ends_with_zero());
             Ok(())
         })?;
-        store.last_entry_header = if is_torn { before_last } else { last };
-        Ok(store)
+        Ok(if is_torn { before_last } else { last })
     }
 
     /// The last entry, with term and index counted from 1; zeros if the log is empty. Among a
@@ -133,7 +143,8 @@ impl JavaDLedgerStore {
             })
     }
 
-    /// The messages of this store that a conversion leaves out, as sentences with a remedy.
+    /// Describes the messages of this store that a conversion would lose. Each sentence names a
+    /// remedy.
     ///
     /// # Errors
     ///
@@ -149,7 +160,7 @@ impl JavaDLedgerStore {
         }
         if self.is_damaged()? {
             losses.push(format!(
-                "the log is damaged at position {}, and had more entries behind it: convert another member",
+                "the log is damaged at position {}, and had more entries after it: convert another member",
                 self.end()
             ));
         }
@@ -168,7 +179,7 @@ impl JavaDLedgerStore {
     }
 
     /// Whether the log is known to have been longer. An entry that was being written when the
-    /// broker died is no damage.
+    /// broker died does not count as damage.
     ///
     /// # Errors
     ///
@@ -179,13 +190,18 @@ impl JavaDLedgerStore {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(|e| StoreError::io("read", &path, e))?,
         };
-        // It counts from 0.
-        let committed = String::from_utf8_lossy(&checkpoint)
+
+        // The library counts indices from 0 and we count from 1, so an equal index is a missing
+        // entry.
+        let committed_index = String::from_utf8_lossy(&checkpoint)
             .lines()
             .find_map(|line| line.strip_prefix("committedIndex=")?.parse::<u64>().ok());
-        if committed.is_some_and(|committed| committed >= self.last_entry().index) {
+        if committed_index.is_some_and(|committed_index| committed_index >= self.last_entry().index)
+        {
             return Ok(true);
         }
+
+        // Entries in a file after the end show that the log continued.
         for (_, path) in self
             .log_files_with_start_offset
             .iter()
@@ -198,22 +214,25 @@ impl JavaDLedgerStore {
         Ok(false)
     }
 
-    /// Calls `visit` with header and body of each entry, from the `first`th file to the first entry
-    /// that is not whole or does not continue the log.
+    /// Calls `visit` with the header and body of each entry, starting in the file with the index
+    /// `first_file`. Stops at the first entry that is incomplete or does not continue the log.
     fn read_entries(
         &self,
-        first: usize,
+        first_file: usize,
         mut visit: impl FnMut(&RaftFrameHeader, &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let mut last = None::<RaftFrameHeader>;
         let mut body = Vec::new();
-        for (base, path) in &self.log_files_with_start_offset[first..] {
-            let failed = |e| StoreError::io("read", path, e);
-            let mut file = BufReader::with_capacity(LOG_BUFFER, File::open(path).map_err(failed)?);
+
+        for (base, path) in &self.log_files_with_start_offset[first_file..] {
+            let read_error = |e| StoreError::io("read", path, e);
+            let mut file =
+                BufReader::with_capacity(LOG_BUFFER, File::open(path).map_err(read_error)?);
             let mut position = *base;
             let end = base + self.file_size;
+
             while let Some(frame) =
-                read_entry(&mut file, position, end, &mut body).map_err(failed)?
+                read_entry(&mut file, position, end, &mut body).map_err(read_error)?
             {
                 if last.is_some_and(|last| !self.follows(&last, &frame)) {
                     return Ok(());
@@ -221,6 +240,8 @@ impl JavaDLedgerStore {
                 visit(&frame, &body)?;
                 (position, last) = (frame.end(), Some(frame));
             }
+
+            // A file without entries ends the log.
             if position == *base {
                 break;
             }
@@ -228,19 +249,20 @@ impl JavaDLedgerStore {
         Ok(())
     }
 
-    /// Whether our followers would append `next` behind `last`. Both brokers begin a new file under
-    /// the same condition.
+    /// Whether our followers would append `next` directly after `last`. Both brokers start a new
+    /// file under the same condition.
     fn follows(&self, last: &RaftFrameHeader, next: &RaftFrameHeader) -> bool {
         let rest = self.file_size - last.end() % self.file_size;
         let fits = u64::from(next.frame_len) + END_FILE_MIN_BLANK <= rest;
-        next.phy_offset == last.end() + if fits { 0 } else { rest }
+        let padding = if fits { 0 } else { rest };
+        next.phy_offset == last.end() + padding
             && next.index == last.index + 1
             && next.term >= last.term
     }
 
     /// Writes the converted store into the directory `to`, and syncs it. Entries that are not known
-    /// to be committed are kept, because they may have been acknowledged. `progress` gets the bytes
-    /// of the log that are done, and their total, after each file.
+    /// to be committed are kept, because they may have been acknowledged. After each file,
+    /// `progress` is called with the number of converted bytes of the log and their total.
     ///
     /// # Errors
     ///
@@ -257,53 +279,62 @@ impl JavaDLedgerStore {
                 "the log has no entries, so there is nothing to convert".to_owned(),
             ));
         }
+
         let _lock = self.prepare_target(to)?;
-        let needed = self.end() - self.start();
-        let usage = disk
-            .usage(to)
-            .map_err(|e| StoreError::io("measure the disk of", to, e))?;
-        if usage.total_bytes > 0 && usage.free_bytes < needed {
-            return Err(StoreError::Invalid(format!(
-                "the log has {needed} bytes, but only {} are free in {}: convert it to another disk",
-                usage.free_bytes,
-                to.display()
-            )));
-        }
-        let log = member_dir(to, &self.paths.self_id);
-        ensure_private_dir(&log).map_err(|e| StoreError::io("create", &log, e))?;
-        self.convert_log(&log, disk, progress)?;
-        // Queues, index, timers and the JSON files have the same format in both brokers.
-        let own = member_dir(&self.paths.root, &self.paths.self_id);
-        let lock = self.paths.root.join("lock");
-        let left_out = [&own, &lock, &self.paths.commit_log_dir].into_iter();
-        let left_out: Vec<(u64, u64)> = left_out
-            .chain(&self.paths.data_dirs)
-            .filter_map(|path| fs::metadata(path).ok())
-            .map(|data| (data.dev(), data.ino()))
-            .collect();
-        copy_dir(&self.paths.root, to, &left_out, disk)?;
+        self.check_free_space(to, disk)?;
+
+        let log_dir = member_dir(to, &self.paths.self_id);
+        ensure_private_dir(&log_dir).map_err(|e| StoreError::io("create", &log_dir, e))?;
+        self.convert_log(&log_dir, disk, progress)?;
+        self.copy_other_files(to, disk)?;
         if self.is_damaged()? {
-            // Queues may point behind the end of the log. Recovery expects that only after a crash.
+            // Queues may point past the end of the log. Recovery expects that only after a crash.
             create_synced(to, "abort")?;
         }
+
+        // Everything is durable, so a broker may now start on the copy.
         let marker = to.join(CONVERTING);
         fs::remove_file(&marker).map_err(|e| StoreError::io("remove", marker, e))?;
         sync_dir(to)
     }
 
-    /// Leaves a locked directory with nothing but the file [`CONVERTING`].
+    /// Fails if the disk of `to` has no room for the log.
+    fn check_free_space(&self, to: &Path, disk: &dyn Disk) -> Result<(), StoreError> {
+        let needed_bytes = self.end() - self.start();
+        let usage = disk
+            .usage(to)
+            .map_err(|e| StoreError::io("measure the disk of", to, e))?;
+        if usage.total_bytes > 0 && usage.free_bytes < needed_bytes {
+            return Err(StoreError::Invalid(format!(
+                "the log has {needed_bytes} bytes, but only {} are free in {}: convert it to another disk",
+                usage.free_bytes,
+                to.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Copies everything but the logs and the lock file. Queues, index, timers and the JSON files
+    /// have the same format in both brokers.
+    fn copy_other_files(&self, to: &Path, disk: &dyn Disk) -> Result<(), StoreError> {
+        let member_path = member_dir(&self.paths.root, &self.paths.self_id);
+        let lock_path = self.paths.root.join("lock");
+        let excluded_inodes: Vec<(u64, u64)> =
+            [&member_path, &lock_path, &self.paths.commit_log_dir]
+                .into_iter()
+                .chain(&self.paths.data_dirs)
+                .filter_map(|path| fs::metadata(path).ok())
+                .map(|metadata| (metadata.dev(), metadata.ino()))
+                .collect();
+        copy_dir(&self.paths.root, to, &excluded_inodes, disk)
+    }
+
+    /// Creates or empties the directory `to` and locks it. Afterwards it contains only the marker
+    /// file [`CONVERTING`].
     fn prepare_target(&self, to: &Path) -> Result<StoreDirLock, StoreError> {
-        let resolve = |path: &Path| {
-            let path = std::path::absolute(path).map_err(|e| StoreError::io("find", path, e))?;
-            let known = path.ancestors().find_map(|known| {
-                let rest = path.strip_prefix(known).ok()?;
-                Some(known.canonicalize().ok()?.join(rest))
-            });
-            Ok::<_, StoreError>(known.unwrap_or(path))
-        };
-        let target = resolve(to)?;
+        let target = resolve_path(to)?;
         for source in self.paths.data_dirs.iter().chain([&self.paths.root]) {
-            let source = resolve(source)?;
+            let source = resolve_path(source)?;
             if target.starts_with(&source) || source.starts_with(&target) {
                 return Err(StoreError::Invalid(format!(
                     "{} overlaps the Java store: name a directory beside it",
@@ -311,23 +342,13 @@ impl JavaDLedgerStore {
                 )));
             }
         }
+
+        // Check the content before locking, which would leave a lock file in a rejected directory.
         fs::create_dir_all(to).map_err(|e| StoreError::io("create", to, e))?;
-        let leftovers = || -> Result<Vec<PathBuf>, StoreError> {
-            let mut paths = list_dir(to)?;
-            paths.retain(|path| !path.ends_with(CONVERTING));
-            paths.retain(|path| !IGNORED_IN_TARGET.iter().any(|name| path.ends_with(name)));
-            if !paths.is_empty() && !to.join(CONVERTING).exists() {
-                return Err(StoreError::Invalid(format!(
-                    "{} is not empty",
-                    to.display()
-                )));
-            }
-            Ok(paths)
-        };
-        // Before the lock, which would leave a file in a directory that is refused.
-        leftovers()?;
+        list_leftovers(to)?;
         let lock = lock(to)?;
-        for path in leftovers()? {
+
+        for path in list_leftovers(to)? {
             let removed = if path.is_dir() {
                 fs::remove_dir_all(&path)
             } else {
@@ -335,11 +356,13 @@ impl JavaDLedgerStore {
             };
             removed.map_err(|e| StoreError::io("remove", path, e))?;
         }
+
         create_synced(to, CONVERTING)?;
         target.parent().map_or(Ok(()), sync_dir)?;
         Ok(lock)
     }
 
+    /// Writes the entries of the log into `dir` as our frames, with one file for each source file.
     fn convert_log(
         &self,
         dir: &Path,
@@ -349,23 +372,28 @@ impl JavaDLedgerStore {
         let total = self.end() - self.start();
         let mut sources = self.log_files_with_start_offset.iter();
         let mut output = None::<MetadataPreservingFileWriter<'_>>;
-        let mut end = self.start();
+        let mut converted_end = self.start();
+
         self.read_entries(0, |frame, body| {
             if frame.phy_offset >= self.end() {
                 return Ok(());
             }
+
             if output.is_none() && frame.index > 1 {
-                // The term of the deleted entry is not known. No member has it to compare.
-                let before = RaftEntryId {
+                // Retention has deleted the earlier entries. The term of the last one is unknown,
+                // but no member has that entry to compare it with.
+                let last_compacted = RaftEntryId {
                     index: frame.index - 1,
                     term: frame.term,
                 };
-                write_compacted_mark(dir, before, frame.phy_offset)?;
+                write_compacted_mark(dir, last_compacted, frame.phy_offset)?;
             }
-            if output.is_none() || frame.phy_offset != end {
-                if let Some(mut full) = output.take() {
-                    full.append(&record::blank(frame.phy_offset - end))?;
-                    full.finish()?;
+
+            // A gap before the entry is padding, so the entry starts the next file.
+            if output.is_none() || frame.phy_offset != converted_end {
+                if let Some(mut full_file) = output.take() {
+                    full_file.append(&record::blank(frame.phy_offset - converted_end))?;
+                    full_file.finish()?;
                     progress(frame.phy_offset - self.start(), total);
                 }
                 let path = dir.join(file_name(frame.phy_offset));
@@ -374,25 +402,53 @@ impl JavaDLedgerStore {
                     .map(|source| MetadataPreservingFileWriter::create(source, path, disk))
                     .transpose()?;
             }
-            end = frame.end();
+
+            converted_end = frame.end();
             output.as_mut().map_or(Ok(()), |output| {
                 output.append(&frame.header())?;
                 output.append(body)
             })
         })?;
-        if end != self.end() {
+
+        if converted_end != self.end() {
             return Err(StoreError::Damaged(format!(
-                "the log is damaged at position {end}: convert another member"
+                "the log is damaged at position {converted_end}: convert another member"
             )));
         }
+
         output.map_or(Ok(()), MetadataPreservingFileWriter::finish)?;
         progress(total, total);
         create_synced(dir, RESTORED)
     }
 }
 
+/// Makes a path absolute, and resolves the symbolic links in the part of it that exists.
+fn resolve_path(path: &Path) -> Result<PathBuf, StoreError> {
+    let absolute = std::path::absolute(path).map_err(|e| StoreError::io("find", path, e))?;
+    let resolved = absolute.ancestors().find_map(|ancestor| {
+        let rest = absolute.strip_prefix(ancestor).ok()?;
+        Some(ancestor.canonicalize().ok()?.join(rest))
+    });
+    Ok(resolved.unwrap_or(absolute))
+}
+
+/// Lists what an unfinished conversion has left in `dir`. Fails if `dir` has content but no marker
+/// file [`CONVERTING`].
+fn list_leftovers(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    let mut paths = list_dir(dir)?;
+    paths.retain(|path| !path.ends_with(CONVERTING));
+    paths.retain(|path| !IGNORED_IN_TARGET.iter().any(|name| path.ends_with(name)));
+    if !paths.is_empty() && !dir.join(CONVERTING).exists() {
+        return Err(StoreError::Invalid(format!(
+            "{} is not empty",
+            dir.display()
+        )));
+    }
+    Ok(paths)
+}
+
 /// Reads the entry at `position` of a file that ends at `end`. Returns our header for it, or `None`
-/// for padding and for anything else that is not a whole entry.
+/// for padding and for anything else that is not a complete entry.
 fn read_entry(
     file: &mut impl io::Read,
     position: u64,
@@ -405,10 +461,12 @@ fn read_entry(
     let Some(frame) = header.filter(|frame| frame.end() + END_FILE_MIN_BLANK <= end) else {
         return Ok(None);
     };
+
     body.clear();
     let body_len = u64::from(frame.frame_len) - FRAME_HEADER as u64;
     file.take(body_len).read_to_end(body)?;
-    // The library's own fields for checksums are always 0.
+
+    // The library's own checksum fields are always 0, so check the record instead.
     let is_whole =
         body.len() as u64 == body_len && record::is_valid(body, position + FRAME_HEADER as u64);
     Ok(is_whole.then(|| RaftFrameHeader {
@@ -417,6 +475,8 @@ fn read_entry(
     }))
 }
 
+/// Converts the header of a DLedger entry into ours, without the CRC of the body.
+///
 /// The library counts terms and indices from 0, and Raft from 1. Terms are kept, so that the logs
 /// of two members that have diverged still differ after a conversion.
 fn parse_header(bytes: &[u8], position: u64) -> Option<RaftFrameHeader> {
@@ -436,31 +496,32 @@ fn parse_header(bytes: &[u8], position: u64) -> Option<RaftFrameHeader> {
     is_valid.then_some(frame)
 }
 
-/// A new file that gets length, permissions and time of another one. Retention goes by that time.
+/// Writes a new file that gets the length, permissions and modification time of a source file.
+/// Retention depends on that time.
 struct MetadataPreservingFileWriter<'a> {
     file: File,
     path: PathBuf,
     source_metadata: fs::Metadata,
     disk: &'a dyn Disk,
     buffer: Vec<u8>,
-    /// Where the buffer begins in the file.
+    /// The position in the file at which [`Self::buffer`] will be written.
     written_bytes: u64,
 }
 
 impl<'a> MetadataPreservingFileWriter<'a> {
-    fn create(original: &Path, path: PathBuf, disk: &'a dyn Disk) -> Result<Self, StoreError> {
-        let original = metadata(original)?;
+    fn create(source: &Path, path: PathBuf, disk: &'a dyn Disk) -> Result<Self, StoreError> {
+        let source_metadata = metadata(source)?;
         let file = File::create_new(&path)
             .and_then(|file| {
-                file.set_permissions(original.permissions())?;
-                file.set_len(original.len())?;
+                file.set_permissions(source_metadata.permissions())?;
+                file.set_len(source_metadata.len())?;
                 Ok(file)
             })
             .map_err(|e| StoreError::io("create", &path, e))?;
         Ok(Self {
             file,
             path,
-            source_metadata: original,
+            source_metadata,
             disk,
             buffer: Vec::new(),
             written_bytes: 0,
@@ -475,7 +536,7 @@ impl<'a> MetadataPreservingFileWriter<'a> {
         self.skip(0)
     }
 
-    /// Writes the buffer, and leaves a hole of `len` bytes behind it.
+    /// Writes [`Self::buffer`], and leaves a hole of `len` bytes after it.
     fn skip(&mut self, len: usize) -> Result<(), StoreError> {
         write_all_at(self.disk, &self.file, &self.buffer, self.written_bytes)
             .map_err(|e| StoreError::io("write", &self.path, e))?;
@@ -499,39 +560,42 @@ impl<'a> MetadataPreservingFileWriter<'a> {
 fn copy_dir(
     from: &Path,
     to: &Path,
-    left_out: &[(u64, u64)],
+    excluded_inodes: &[(u64, u64)],
     disk: &dyn Disk,
 ) -> Result<(), StoreError> {
     for source in list_dir(from)? {
-        let data = metadata(&source)?;
+        let source_metadata = metadata(&source)?;
         let Some(name) = source.file_name().filter(|name| *name != "lost+found") else {
             continue;
         };
         let target = to.join(name);
-        if left_out.contains(&(data.dev(), data.ino())) {
+        if excluded_inodes.contains(&(source_metadata.dev(), source_metadata.ino())) {
             continue;
         }
-        if data.is_dir() {
+
+        if source_metadata.is_dir() {
             fs::create_dir(&target).map_err(|e| StoreError::io("create", &target, e))?;
-            copy_dir(&source, &target, left_out, disk)?;
-            fs::set_permissions(&target, data.permissions())
+            copy_dir(&source, &target, excluded_inodes, disk)?;
+            fs::set_permissions(&target, source_metadata.permissions())
                 .map_err(|e| StoreError::io("protect", &target, e))?;
-        } else if data.is_file() {
+        } else if source_metadata.is_file() {
             copy_file(&source, target, disk)?;
         }
     }
+
     sync_dir(to)
 }
 
 fn copy_file(from: &Path, to: PathBuf, disk: &dyn Disk) -> Result<(), StoreError> {
     static ZEROS: [u8; COPY_BUFFER] = [0; COPY_BUFFER];
-    let failed = |e| StoreError::io("read", from, e);
-    let source = File::open(from).map_err(failed)?;
+    let read_error = |e| StoreError::io("read", from, e);
+    let source = File::open(from).map_err(read_error)?;
     let mut copy = MetadataPreservingFileWriter::create(from, to, disk)?;
+
     let mut part = vec![0; COPY_BUFFER];
     let offsets = (0..copy.source_metadata.len()).step_by(COPY_BUFFER);
-    for at in offsets.take_while(|at| has_data_from(&source, *at)) {
-        let len = read_full_at(&source, &mut part, at).map_err(failed)?;
+    for position in offsets.take_while(|position| has_data_from(&source, *position)) {
+        let len = read_full_at(&source, &mut part, position).map_err(read_error)?;
         if part[..len] == ZEROS[..len] {
             copy.skip(len)?;
         } else {

@@ -1,9 +1,9 @@
 //! The message store on disk, in Apache RocketMQ's own format: CommitLog, ConsumeQueue, IndexFile,
 //! checkpoint.
 //!
-//! The crate uses no network and no async runtime. Only functions that say so block for long, for
-//! example `open`, `get_message_cold` and `shutdown`. The background threads belong to the
-//! [`MessageStore`].
+//! The crate uses no network and no async runtime. Functions block for long only if their
+//! documentation says so, for example `open`, `get_message_cold` and `shutdown`. The background
+//! threads belong to the [`MessageStore`].
 //!
 //! ```no_run
 //! use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A map by the names of light queues that stays small with millions of entries.
+//! A map keyed by the names of light queues that stays small with millions of entries.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -7,16 +7,17 @@ use hashbrown::HashTable;
 
 use crate::commit_log::lmq::{LITE_QUEUE_PREFIX, split_lite_queue};
 
-/// Removed names stay in memory until they take this many bytes, and more than the others.
+/// Removed names stay in memory until they take more than this many bytes, and more than the
+/// remaining names.
 const MIN_GARBAGE_BYTES: usize = 4096;
-/// Bits of [`LightQueueMapEntry::name`] that hold the length.
+/// Number of bits of [`LightQueueMapEntry::packed_name_start_and_len`] that hold the length.
 const LENGTH_BITS: u32 = 16;
 
 /// A map from full names of light queues to values, grouped by parent topic.
 ///
-/// An entry takes its value, its name without the parent, and 17 to 29 bytes. It has no allocation
-/// of its own. Light queues that are no lite topics have the parent `""`. A name must be shorter
-/// than 64 KiB, and not empty.
+/// An entry needs memory for its value, its name without the parent, and 17 to 29 more bytes. It
+/// has no allocation of its own. Light queues that do not belong to a lite topic have the parent
+/// `""`. A name must be shorter than 64 KiB, and not empty.
 #[derive(Debug, Default)]
 pub struct LightQueueMap<V> {
     queues_by_parent_topic: BTreeMap<Box<str>, LightQueuesOfParentTopic<V>>,
@@ -29,14 +30,15 @@ struct LightQueuesOfParentTopic<V> {
     /// All names, one after the other.
     name_arena: String,
     unused_arena_bytes: usize,
-    /// Slot and hash. With the hash, the table grows without reading the names.
+    /// The index in [`Self::slots`] and the hash of each name. Storing the hash lets the table grow
+    /// without reading the names.
     slot_by_name_hash: HashTable<(u32, u32)>,
     hasher: foldhash::fast::RandomState,
 }
 
 #[derive(Debug, Default)]
 struct LightQueueMapEntry<V> {
-    /// Start and length in [`LightQueuesOfParentTopic::name_arena`]; 0 in a free slot.
+    /// Start and length of the name in [`LightQueuesOfParentTopic::name_arena`]; 0 in a free slot.
     packed_name_start_and_len: u64,
     value: V,
 }
@@ -54,7 +56,8 @@ fn push_name(names: &mut String, name: &str) -> u64 {
     start << LENGTH_BITS | name.len() as u64
 }
 
-/// `HashTable` uses the highest and the lowest bits of a hash.
+/// Repeats a 32-bit hash in both halves of a `u64`, because [`HashTable`] uses the highest and the
+/// lowest bits of a hash.
 fn widen(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -65,10 +68,10 @@ impl<V: Default> LightQueuesOfParentTopic<V> {
     }
 
     fn find(&self, name: &str, hash: u32) -> Option<usize> {
-        let is_it = |&(slot, known): &(u32, u32)| {
-            known == hash && self.slots[slot as usize].name(&self.name_arena) == name
+        let has_name = |&(slot, slot_hash): &(u32, u32)| {
+            slot_hash == hash && self.slots[slot as usize].name(&self.name_arena) == name
         };
-        Some(self.slot_by_name_hash.find(widen(hash), is_it)?.0 as usize)
+        Some(self.slot_by_name_hash.find(widen(hash), has_name)?.0 as usize)
     }
 
     fn get_or_default(&mut self, name: &str) -> &mut V {
@@ -90,26 +93,32 @@ impl<V: Default> LightQueuesOfParentTopic<V> {
     fn remove(&mut self, name: &str) -> Option<V> {
         let hash = self.hash(name);
         let slot = self.find(name, hash)?;
-        let is_it = |entry: &(u32, u32)| entry.0 as usize == slot;
+        let is_same_slot = |entry: &(u32, u32)| entry.0 as usize == slot;
         self.slot_by_name_hash
-            .find_entry(widen(hash), is_it)
+            .find_entry(widen(hash), is_same_slot)
             .ok()?
             .remove();
+
         self.free_slots.push(slot as u32);
         let removed = std::mem::take(&mut self.slots[slot]);
+
         self.unused_arena_bytes += name.len();
         if self.unused_arena_bytes > MIN_GARBAGE_BYTES.max(self.name_arena.len() / 2) {
-            let mut names = String::with_capacity(self.name_arena.len() - self.unused_arena_bytes);
-            for slot in self
-                .slots
-                .iter_mut()
-                .filter(|slot| slot.packed_name_start_and_len != 0)
-            {
-                slot.packed_name_start_and_len = push_name(&mut names, slot.name(&self.name_arena));
-            }
-            (self.name_arena, self.unused_arena_bytes) = (names, 0);
+            self.compact_names();
         }
         Some(removed.value)
+    }
+
+    /// Rebuilds [`Self::name_arena`] without the removed names.
+    fn compact_names(&mut self) {
+        let mut names = String::with_capacity(self.name_arena.len() - self.unused_arena_bytes);
+        for slot in &mut self.slots {
+            if slot.packed_name_start_and_len != 0 {
+                slot.packed_name_start_and_len = push_name(&mut names, slot.name(&self.name_arena));
+            }
+        }
+        self.name_arena = names;
+        self.unused_arena_bytes = 0;
     }
 }
 
@@ -139,7 +148,7 @@ impl<V: Default> LightQueueMap<V> {
         Some(&table.slots[table.find(name, table.hash(name))?].value)
     }
 
-    /// The same, to change it.
+    /// A mutable reference to the value of a queue.
     pub fn get_mut(&mut self, queue: &str) -> Option<&mut V> {
         let (parent, name) = split(queue);
         let table = self.queues_by_parent_topic.get_mut(parent)?;
@@ -172,7 +181,7 @@ impl<V: Default> LightQueueMap<V> {
     }
 
     /// Removes the light queue with this name, or all lite queues of the topic with this name.
-    /// Returns whether there was one.
+    /// Returns whether anything was removed.
     pub fn remove_topic(&mut self, topic: &str) -> bool {
         !topic.is_empty()
             && (self.queues_by_parent_topic.remove(topic).is_some() || self.remove(topic).is_some())
@@ -183,9 +192,9 @@ impl<V: Default> LightQueueMap<V> {
         self.queues_by_parent_topic.keys().map(|parent| &**parent)
     }
 
-    /// Calls `visit` with full name and value of at most `limit` queues of a parent. Begin with the
-    /// cursor 0; the result is the next one, or `None` at the end. The map may change between two
-    /// calls: a queue that is in it all the time is visited exactly once.
+    /// Calls `visit` with the full name and value of at most `limit` queues of a parent. Start with
+    /// the cursor 0. Returns the next cursor, or `None` at the end. The map may change between two
+    /// calls: a queue that stays in the map throughout is visited exactly once.
     pub fn visit_page(
         &self,
         parent: &str,
@@ -195,18 +204,20 @@ impl<V: Default> LightQueueMap<V> {
     ) -> Option<usize> {
         let table = self.queues_by_parent_topic.get(parent)?;
         let end = table.slots.len().min(cursor.saturating_add(limit));
-        let mut queue = match parent {
+
+        let mut full_name = match parent {
             "" => String::new(),
             _ => format!("{LITE_QUEUE_PREFIX}{parent}$"),
         };
-        let prefix = queue.len();
+        let prefix_len = full_name.len();
         for slot in table.slots.get(cursor..end)? {
             if slot.packed_name_start_and_len != 0 {
-                queue.truncate(prefix);
-                queue.push_str(slot.name(&table.name_arena));
-                visit(&queue, &slot.value);
+                full_name.truncate(prefix_len);
+                full_name.push_str(slot.name(&table.name_arena));
+                visit(&full_name, &slot.value);
             }
         }
+
         (end < table.slots.len()).then_some(end)
     }
 

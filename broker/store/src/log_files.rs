@@ -1,9 +1,9 @@
-//! For backups: reads the log of a store that a broker may be using, and cuts the log of a restored
-//! store.
+//! Access to the log for backups: reads the log of a store that a broker may be using, and
+//! truncates the log of a restored store.
 //!
-//! The log of a dledger group is saved as far as this member knows that it is committed, so no
-//! later leader can replace it. The file `offsets` says this: only committed entries enter the
-//! queues.
+//! The log of a dledger group is backed up only as far as this member knows it to be committed, so
+//! no later leader can replace that part. The file `offsets` gives this position, because only
+//! committed entries enter the queues.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,10 +26,10 @@ use crate::recovery::flush_mark::SavedCommitLogFlushState;
 const READ_ATTEMPTS: usize = 20;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// How the names of the directories begin that contain the log of a member of a dledger group.
-const MEMBER: &str = "dledger-";
-/// This file in the directory of a dledger log says that the log was restored, and that no member
-/// has begun with it yet.
+/// Name prefix of the directories that contain the log of a dledger group's member.
+const MEMBER_DIR_PREFIX: &str = "dledger-";
+/// Name of a marker file in the directory of a dledger log. It says that the log was restored, and
+/// that no member has started on it yet.
 pub const RESTORED: &str = "restored";
 /// The term of all entries of a restored log. Terms of the new group are higher.
 const RESTORED_TERM: u64 = 1;
@@ -47,38 +47,41 @@ pub struct ReadOnlyCommitLog {
 pub struct DurableCommitLogRange {
     /// Size of each file, or 0 if there is none yet.
     pub segment_size: u64,
-    /// From the first file on, without gaps, up to the position that is synced to disk and, in a
-    /// dledger group, committed. So nothing in this range can be replaced by other messages.
+    /// The positions from the first file after the last gap up to the end of what is synced to disk
+    /// and, in a dledger group, committed. Nothing in this range can be replaced by other messages.
     pub range: Range<u64>,
 }
 
 impl ReadOnlyCommitLog {
-    /// `commit_log` is `storePathCommitLog`, or `storePathDLedgerCommitLog`, if it is set.
+    /// Finds the log of the store in `root`. `commit_log` is the value of `storePathCommitLog` or
+    /// `storePathDLedgerCommitLog`, if that key is set.
     ///
     /// # Errors
     ///
     /// If `root` cannot be listed or does not hold exactly one log of a supported kind.
     pub fn open(root: &Path, commit_log: Option<&Path>) -> Result<Self, StoreError> {
-        let mut members = Vec::new();
+        let mut member_dirs = Vec::new();
         for entry in fs::read_dir(root).map_err(|e| StoreError::io("list", root, e))? {
             let path = entry.map_err(|e| StoreError::io("list", root, e))?.path();
             let name = path.file_name().and_then(|name| name.to_str());
-            if name.is_some_and(|name| name.starts_with(MEMBER)) {
-                members.push(path);
+            if name.is_some_and(|name| name.starts_with(MEMBER_DIR_PREFIX)) {
+                member_dirs.push(path);
             }
         }
-        let dir = match (commit_log, &members[..]) {
+
+        let dir = match (commit_log, &member_dirs[..]) {
             (Some(dir), _) => dir.to_owned(),
             (None, []) => root.join("commitlog"),
             (None, [member]) => member.clone(),
             (None, [first, second, ..]) => {
                 return Err(StoreError::Invalid(format!(
-                    "{} and {} are the logs of two members of a dledger group: name the directory of the one to save",
+                    "{} and {} are the logs of two members of a dledger group: specify the directory of the log to back up",
                     first.display(),
                     second.display()
                 )));
             }
         };
+
         if !dir.is_dir() {
             return Err(StoreError::Invalid(format!(
                 "{} does not exist, so {} is not the directory of a broker's store (storePathRootDir)",
@@ -92,9 +95,10 @@ impl ReadOnlyCommitLog {
                 dir.display()
             )));
         }
+
         Ok(Self {
             root: root.to_owned(),
-            is_dledger: members.contains(&dir) || dir.join(COMPACTED_FILE).exists(),
+            is_dledger: member_dirs.contains(&dir) || dir.join(COMPACTED_FILE).exists(),
             dir,
         })
     }
@@ -119,12 +123,13 @@ impl ReadOnlyCommitLog {
         for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
             let path = self.dir.join(file_name(base));
             match fs::metadata(&path) {
-                Ok(data) => files.push((base, data.len())),
+                Ok(metadata) => files.push((base, metadata.len())),
                 // Retention deleted it meanwhile.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(StoreError::io("look at", path, e)),
             }
         }
+
         let Some(segment_size) = common_size(&files) else {
             return Ok(DurableCommitLogRange::default());
         };
@@ -133,44 +138,52 @@ impl ReadOnlyCommitLog {
             .map(|(base, _)| *base)
             .filter(|base| base % segment_size == 0)
             .collect();
-        let Some(&last) = bases.last() else {
+        let Some(&last_base) = bases.last() else {
             return Ok(DurableCommitLogRange::default());
         };
-        let follow = |pair: &&[u64]| pair[0] + segment_size == pair[1];
-        let run = bases.windows(2).rev().take_while(follow).last();
-        let start = run.map_or(last, |pair| pair[0]);
-        let synced = self.synced()?.clamp(start, last + segment_size);
+
+        // Walk back from the last file until a file is missing.
+        let start = bases
+            .windows(2)
+            .rev()
+            .take_while(|pair| pair[0] + segment_size == pair[1])
+            .last()
+            .map_or(last_base, |pair| pair[0]);
+        let end = self.durable_end()?.clamp(start, last_base + segment_size);
         Ok(DurableCommitLogRange {
             segment_size,
-            range: start..synced,
+            range: start..end,
         })
     }
 
-    /// Up to where the log is final: on disk for certain and, in a dledger group, committed.
-    fn synced(&self) -> Result<u64, StoreError> {
-        // A broker may be writing these files. Wait until they belong together.
+    /// The position up to which the log is final: certainly on disk and, in a dledger group,
+    /// committed.
+    fn durable_end(&self) -> Result<u64, StoreError> {
+        // A broker may be writing these files, so retry until they are consistent with each other.
         for _ in 0..READ_ATTEMPTS {
-            let noted =
-                SavedCommitLogFlushState::read(&self.root)?.map(|noted| noted.flushed_offset);
-            match CrashRecoveryCheckpoint::read(&self.root)? {
-                CrashRecoveryCheckpointReadResult::Valid(own) => {
-                    let synced = noted.unwrap_or(own.dispatch_synced_phy_offset);
+            let flushed_offset =
+                SavedCommitLogFlushState::read(&self.root)?.map(|state| state.flushed_offset);
+            match (CrashRecoveryCheckpoint::read(&self.root)?, flushed_offset) {
+                (CrashRecoveryCheckpointReadResult::Valid(saved_offsets), _) => {
+                    let synced_end =
+                        flushed_offset.unwrap_or(saved_offsets.dispatch_synced_phy_offset);
                     return Ok(if self.is_dledger {
-                        synced.min(own.dispatched_phy_offset)
+                        synced_end.min(saved_offsets.dispatched_phy_offset)
                     } else {
-                        synced
+                        synced_end
                     });
                 }
-                CrashRecoveryCheckpointReadResult::Nothing if noted.is_some() => {
-                    let synced = noted.unwrap_or(0);
-                    return Ok(if self.is_dledger { 0 } else { synced });
+                (CrashRecoveryCheckpointReadResult::Nothing, Some(synced_end)) => {
+                    // Without saved offsets, no entry of a dledger log is known to be committed.
+                    return Ok(if self.is_dledger { 0 } else { synced_end });
                 }
-                CrashRecoveryCheckpointReadResult::Nothing
-                | CrashRecoveryCheckpointReadResult::Outdated => {
+                (CrashRecoveryCheckpointReadResult::Nothing, None)
+                | (CrashRecoveryCheckpointReadResult::Outdated, _) => {
                     runtime::thread::sleep(READ_RETRY_DELAY);
                 }
             }
         }
+
         Err(StoreError::Unsupported(format!(
             "{} was last used by another broker, and does not say up to which position its log is on disk: start this broker \
              on it first",
@@ -191,6 +204,7 @@ impl ReadOnlyCommitLog {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(e) => return Err(StoreError::io("open", path, e)),
         };
+
         match rustix::fs::fcntl_lock(&file, rustix::fs::FlockOperation::NonBlockingLockShared) {
             Ok(()) => Ok(false),
             Err(rustix::io::Errno::WOULDBLOCK | rustix::io::Errno::ACCESS) => Ok(true),
@@ -206,23 +220,27 @@ impl ReadOnlyCommitLog {
     /// If the files of the log cannot be listed or read.
     pub fn min_phy_offset(&self) -> Result<u64, StoreError> {
         let bases = numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))?;
+
         let mut start = 0;
         let mut end = 0;
         for base in bases {
             let path = self.dir.join(file_name(base));
-            let length = length_if_used(&path, base).map_err(|e| StoreError::io("read", &path, e));
-            if let Some(length) = length? {
+            let length =
+                length_if_used(&path, base).map_err(|e| StoreError::io("read", &path, e))?;
+            if let Some(length) = length {
                 if base != end {
                     start = base;
                 }
                 end = base.saturating_add(length);
             }
         }
+
         Ok(start)
     }
 
-    /// The physical offset and the bytes of the last record of a log that no broker uses and that
-    /// has no frames of dledger. Apache's broker may have written it. The record may be incomplete.
+    /// Returns the physical offset and the bytes of the log's last record, which may be incomplete.
+    /// No broker may be using the log, and it must not be a dledger log. Apache's broker may have
+    /// written it.
     ///
     /// # Errors
     ///
@@ -232,9 +250,10 @@ impl ReadOnlyCommitLog {
         // The last files may have been created in advance.
         for base in bases.into_iter().rev() {
             let path = self.dir.join(file_name(base));
-            let last = last_record_of_file(&path, base);
-            if let Some(last) = last.map_err(|e| StoreError::io("read", &path, e))? {
-                return Ok(Some(last));
+            let last_record =
+                last_record_of_file(&path, base).map_err(|e| StoreError::io("read", &path, e))?;
+            if last_record.is_some() {
+                return Ok(last_record);
             }
         }
         Ok(None)
@@ -253,6 +272,7 @@ impl ReadOnlyCommitLog {
         if range.is_empty() {
             return Ok(Some(Vec::new()));
         }
+
         let base = range.start - range.start % segment_size;
         debug_assert!(range.end <= base + segment_size);
         let path = self.dir.join(file_name(base));
@@ -261,16 +281,18 @@ impl ReadOnlyCommitLog {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(StoreError::io("open", path, e)),
         };
+
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        let read = read_full_at(&file, &mut bytes, range.start - base);
-        match read.map_err(|e| StoreError::io("read", &path, e))? {
-            all if all == bytes.len() => Ok(Some(bytes)),
-            _ => Err(StoreError::io(
+        let read_len = read_full_at(&file, &mut bytes, range.start - base)
+            .map_err(|e| StoreError::io("read", &path, e))?;
+        if read_len != bytes.len() {
+            return Err(StoreError::io(
                 "read",
                 path,
                 io::ErrorKind::UnexpectedEof.into(),
-            )),
+            ));
         }
+        Ok(Some(bytes))
     }
 }
 
@@ -286,7 +308,7 @@ fn record_size(head: &RecordHead, position: u64) -> Option<usize> {
     (phy_offset.cast_unsigned() == position).then_some(size)
 }
 
-/// The length of a file that begins with a record.
+/// The length of the file, or `None` if it does not begin with a record.
 fn length_if_used(path: &Path, base: u64) -> io::Result<Option<u64>> {
     let file = File::open(path)?;
     let mut head: RecordHead = [0; _];
@@ -295,33 +317,36 @@ fn length_if_used(path: &Path, base: u64) -> io::Result<Option<u64>> {
     Ok(record_size(&head, base).map(|_| length))
 }
 
+/// The physical offset and the bytes of the last record in the file that starts at `base`.
 fn last_record_of_file(path: &Path, base: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
     let mut reader = io::BufReader::new(&file);
+
     let mut head: RecordHead = [0; _];
-    let mut at = 0;
-    let mut last = None;
-    while at + head.len() as u64 <= length {
+    let mut file_offset = 0;
+    let mut last_record = None;
+    while file_offset + head.len() as u64 <= length {
         io::Read::read_exact(&mut reader, &mut head)?;
-        let size = record_size(&head, base.saturating_add(at));
-        let Some(size) = size.filter(|size| at + *size as u64 <= length) else {
+        let size = record_size(&head, base.saturating_add(file_offset));
+        let Some(size) = size.filter(|size| file_offset + *size as u64 <= length) else {
             break;
         };
         reader.seek_relative((size - head.len()) as i64)?;
-        last = Some((at, size));
-        at += size as u64;
+        last_record = Some((file_offset, size));
+        file_offset += size as u64;
     }
-    let Some((at, size)) = last else {
+
+    let Some((file_offset, size)) = last_record else {
         return Ok(None);
     };
     let mut bytes = vec![0; size];
-    read_full_at(&file, &mut bytes, at)?;
-    Ok(Some((base + at, bytes)))
+    read_full_at(&file, &mut bytes, file_offset)?;
+    Ok(Some((base + file_offset, bytes)))
 }
 
-/// Removes the messages that were stored after `until_ms` from a log that no broker uses and that
-/// ends at `end`. Also removes an incomplete message at the end. Returns the new end.
+/// Removes the messages that were stored after `until_ms`, and an incomplete message at the end.
+/// The log must end at `end`, and no broker may be using it. Returns the new end.
 ///
 /// # Errors
 ///
@@ -335,46 +360,58 @@ pub fn truncate_log(
     let log = CommitLogSegments::open(dir.to_owned(), segment_size, Arc::new(RealDisk))?;
     // Damage below this position does not end the log.
     log.set_known_min_end(end);
-    let is_before = |base| -> Result<bool, StoreError> {
+
+    // Start the scan at the newest segment whose first record stays.
+    let is_first_record_kept = |base| -> Result<bool, StoreError> {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
-        let read = log.read(base, &mut head);
-        let read = read.map_err(|e| StoreError::io("read", dir, e))?;
-        let stored = record::store_timestamp(&head[..read]);
-        Ok(stored.is_some_and(|stored| until_ms.is_none_or(|until| stored <= until)))
+        let read_len = log
+            .read(base, &mut head)
+            .map_err(|e| StoreError::io("read", dir, e))?;
+        let store_timestamp = record::store_timestamp(&head[..read_len]);
+        Ok(store_timestamp.is_some_and(|time| until_ms.is_none_or(|until| time <= until)))
     };
-    let mut from = log.min_offset();
+    let mut scan_start = log.min_offset();
     for segment in log.all().iter().rev().filter(|s| s.base_offset < end) {
-        if is_before(segment.base_offset)? {
-            from = segment.base_offset;
+        if is_first_record_kept(segment.base_offset)? {
+            scan_start = segment.base_offset;
             break;
         }
     }
-    let mut cut = None;
-    let scanned = crate::commit_log::scan::scan(&log, from, end, |position, record, _| {
+
+    let mut first_removed_position = None;
+    let scan_end = crate::commit_log::scan::scan(&log, scan_start, end, |position, record, _| {
         let is_late = until_ms.is_some_and(|until| record.store_timestamp > until);
-        if is_late || position + record.size as u64 > end {
-            cut = cut.or(Some(position));
+        let is_incomplete = position + record.size as u64 > end;
+        if is_late || is_incomplete {
+            first_removed_position.get_or_insert(position);
         }
         Ok(())
     })?;
-    let new_end = cut.unwrap_or(scanned.min(end));
+
+    let new_end = first_removed_position.unwrap_or(scan_end.min(end));
     log.truncate(new_end)?;
+    sync_segments(&log)?;
+    Ok(new_end)
+}
+
+fn sync_segments(log: &CommitLogSegments) -> Result<(), StoreError> {
     for segment in log.all() {
         log.sync(&segment)
             .map_err(|e| StoreError::sync(&segment.path, e))?;
     }
-    Ok(new_end)
+    Ok(())
 }
 
 /// Makes the restored log of a dledger group the beginning of a new group. The log ends at `end`,
 /// and no broker uses it. Removes what was stored after `until_ms`, and an incomplete entry at the
 /// end. Returns the new end.
 ///
-/// - Only messages have a time. Changes of topics, groups and users stay if a message behind them
-///   stays, or if they end at `known` or before: so far went the log at that time.
-/// - All entries get the same term, which is lower than those of the new group. So two members
-///   agree about an entry of the old group wherever their backups end, and never mistake it for one
-///   of the new group.
+/// - Only messages have a timestamp. A change of topics, groups or users is kept if a later message
+///   is kept, or if it ends at or before `known_end`, a position that the log had reached by
+///   `until_ms`.
+/// - All entries get the same term, which is lower than every term of the new group. So two members
+///   agree about an entry of the old group wherever their backups end, and never mistake it for an
+///   entry of the new group.
 /// - Changes of the old group's members become empty entries. The new group has the members of its
 ///   own configuration.
 ///
@@ -386,32 +423,68 @@ pub fn init_dledger_group(
     segment_size: u64,
     end: u64,
     until_ms: Option<i64>,
-    known: u64,
+    known_end: u64,
 ) -> Result<u64, StoreError> {
-    let disk = RealDisk;
-    let log = CommitLogSegments::open(dir.to_owned(), segment_size, Arc::new(disk))?;
+    let log = CommitLogSegments::open(dir.to_owned(), segment_size, Arc::new(RealDisk))?;
+    let last_kept_frame = rewrite_frame_headers(&log, dir, end, until_ms, known_end)?;
+
+    let new_end = match last_kept_frame {
+        Some(frame) => {
+            log.truncate(frame.end())?;
+            frame.end()
+        }
+        None => {
+            log.clear(0)?;
+            0
+        }
+    };
+    sync_segments(&log)?;
+
+    let marker_path = dir.join(RESTORED);
+    File::create(&marker_path)
+        .and_then(|file| file.sync_all())
+        .and_then(|()| File::open(dir)?.sync_all())
+        .map_err(|e| StoreError::io("write", marker_path, e))?;
+    Ok(new_end)
+}
+
+/// Gives each entry up to `end` and `until_ms` its [restored header](restored_header). Returns the
+/// last entry to keep. [`init_dledger_group`] describes the parameters.
+fn rewrite_frame_headers(
+    log: &CommitLogSegments,
+    dir: &Path,
+    end: u64,
+    until_ms: Option<i64>,
+    known_end: u64,
+) -> Result<Option<RaftFrameHeader>, StoreError> {
     let mut head = [0; FRAME_HEADER + STORE_TIMESTAMP_HEAD];
     let mut position = log.min_offset();
-    let mut last = None::<RaftFrameHeader>;
-    let mut kept = None::<RaftFrameHeader>;
-    while let Some(segment) = log.at(position).filter(|_| position < end) {
-        let read = log.read(position, &mut head);
-        let read = read.map_err(|e| StoreError::io("read", &segment.path, e))?;
-        // A backup may have one part of a header from before an earlier restore, and the other from
-        // after it. Its objects have checksums of their own.
-        let there = RaftFrameHeader::parse_without_crc(&head[..read]);
-        let there = there.filter(|frame| frame.phy_offset == position);
-        let is_cut = match there {
+    let mut previous_frame: Option<RaftFrameHeader> = None;
+    let mut last_kept_frame = None;
+
+    while position < end
+        && let Some(segment) = log.at(position)
+    {
+        let read_len = log
+            .read(position, &mut head)
+            .map_err(|e| StoreError::io("read", &segment.path, e))?;
+
+        // Ignore the header's CRC: a backup may have one part of a header from before an earlier
+        // restore, and the other part from after it. The backup's objects have their own checksums.
+        let parsed_frame = RaftFrameHeader::parse_without_crc(&head[..read_len])
+            .filter(|frame| frame.phy_offset == position);
+        let is_incomplete = match parsed_frame {
             Some(frame) => frame.end() > end,
             None => end - position < FRAME_HEADER as u64,
         };
-        let frame = there
-            .filter(|frame| frame.end() <= end)
-            .filter(|frame| last.is_none_or(|last| frame.index == last.index + 1));
-        let Some(frame) = frame else {
-            if is_cut {
-                break;
-            }
+        if is_incomplete {
+            break;
+        }
+
+        let next_frame = parsed_frame.filter(|frame| {
+            previous_frame.is_none_or(|previous| frame.index == previous.index + 1)
+        });
+        let Some(frame) = next_frame else {
             if position == segment.base_offset {
                 return Err(StoreError::Damaged(format!(
                     "{}: an entry of the log is missing at {position}",
@@ -422,55 +495,42 @@ pub fn init_dledger_group(
             position = segment.end();
             continue;
         };
-        let stored = record::store_timestamp(&head[FRAME_HEADER..read]);
-        if frame.kind == RaftFrameHeader::RECORDS
-            && until_ms.is_some_and(|until| stored.is_some_and(|stored| stored > until))
-        {
+
+        let has_messages = frame.kind == RaftFrameHeader::RECORDS;
+        let store_timestamp = record::store_timestamp(&head[FRAME_HEADER..read_len]);
+        let is_late =
+            until_ms.is_some_and(|until| store_timestamp.is_some_and(|time| time > until));
+        if has_messages && is_late {
             break;
         }
-        let header = restored(frame).header();
+
+        let header = restored_header(frame).header();
         if header != head[..FRAME_HEADER] {
-            let at = position - segment.base_offset;
-            write_all_at(&disk, &segment.file, &header, at)
+            let file_offset = position - segment.base_offset;
+            write_all_at(&RealDisk, &segment.file, &header, file_offset)
                 .map_err(|e| StoreError::io("write", &segment.path, e))?;
         }
-        if last.is_none() && frame.index > 1 {
-            let before = RaftEntryId {
+
+        // If the log does not begin with the group's first entry, record which entry precedes it.
+        if previous_frame.is_none() && frame.index > 1 {
+            let compacted_entry = RaftEntryId {
                 index: frame.index - 1,
                 term: RESTORED_TERM,
             };
-            write_compacted_mark(dir, before, position)?;
+            write_compacted_mark(dir, compacted_entry, position)?;
         }
-        last = Some(frame);
-        if frame.kind == RaftFrameHeader::RECORDS || until_ms.is_none() || frame.end() <= known {
-            kept = last;
+
+        previous_frame = Some(frame);
+        if has_messages || until_ms.is_none() || frame.end() <= known_end {
+            last_kept_frame = Some(frame);
         }
         position = frame.end();
     }
-    let new_end = match kept {
-        Some(last) => {
-            log.truncate(last.end())?;
-            last.end()
-        }
-        None => {
-            log.clear(0)?;
-            0
-        }
-    };
-    for segment in log.all() {
-        log.sync(&segment)
-            .map_err(|e| StoreError::sync(&segment.path, e))?;
-    }
-    let path = dir.join(RESTORED);
-    File::create(&path)
-        .and_then(|file| file.sync_all())
-        .and_then(|()| File::open(dir)?.sync_all())
-        .map_err(|e| StoreError::io("write", path, e))?;
-    Ok(new_end)
+    Ok(last_kept_frame)
 }
 
 /// The header that [`init_dledger_group`] gives an entry.
-fn restored(frame: RaftFrameHeader) -> RaftFrameHeader {
+fn restored_header(frame: RaftFrameHeader) -> RaftFrameHeader {
     RaftFrameHeader {
         term: RESTORED_TERM,
         kind: match frame.kind {
@@ -481,26 +541,30 @@ fn restored(frame: RaftFrameHeader) -> RaftFrameHeader {
     }
 }
 
-/// Changes any range of a dledger group's log so that it equals the same range after
-/// [`init_dledger_group`], changed in the same way. The result is only for comparisons: it lacks
-/// the headers that the range may cut, and a message that contains a header is changed, too.
+/// Normalizes an arbitrary range of a dledger group's log, so that the range gives the same bytes
+/// before and after [`init_dledger_group`].
+///
+/// Use the result only for comparisons. Headers that the borders of the range may split are zeroed,
+/// and a message body that happens to contain a header is changed, too.
 pub fn normalize_dledger_log(bytes: &mut [u8]) {
-    let mut cut_header_len = bytes.len().min(FRAME_HEADER - 1);
-    let mut at = 0;
-    while at < bytes.len() {
-        let rest = &mut bytes[at..];
+    let mut partial_header_len = bytes.len().min(FRAME_HEADER - 1);
+    let mut position = 0;
+    while position < bytes.len() {
+        let rest = &mut bytes[position..];
         if let Some(frame) = RaftFrameHeader::parse(rest) {
-            rest[..FRAME_HEADER].copy_from_slice(&restored(frame).header());
-            cut_header_len = cut_header_len.min(at);
-            at += FRAME_HEADER;
+            rest[..FRAME_HEADER].copy_from_slice(&restored_header(frame).header());
+            partial_header_len = partial_header_len.min(position);
+            position += FRAME_HEADER;
         } else {
             if rest.len() < FRAME_HEADER && begins_frame(rest) {
                 rest.fill(0);
             }
-            at += 1;
+            position += 1;
         }
     }
-    bytes[..cut_header_len].fill(0);
+
+    // The range may begin with the tail of a header, which cannot be recognized.
+    bytes[..partial_header_len].fill(0);
 }
 
 #[cfg(test)]
@@ -542,7 +606,7 @@ mod tests {
     #[test]
     fn a_log_with_parts_from_before_and_after_a_restore_is_restored_completely() {
         let old = raft_log(1, |frame| frame);
-        let new = raft_log(1, restored);
+        let new = raft_log(1, restored_header);
         let dir = tempfile::tempdir().unwrap();
         let end = old.len() as u64;
         let file = dir.path().join(file_name(0));
@@ -566,8 +630,8 @@ mod tests {
             bytes
         };
         let old = raft_log(1, |frame| frame);
-        let new = raft_log(1, restored);
-        let other = raft_log(2, restored);
+        let new = raft_log(1, restored_header);
+        let other = raft_log(2, restored_header);
         for start in 0..old.len() {
             for end in start..=old.len() {
                 let [old, new] = [&old, &new].map(|log| normalized(&log[start..end]));
@@ -682,7 +746,7 @@ mod tests {
             };
             let end = end.unwrap();
 
-            // The next message may begin behind padding.
+            // The next message may begin after padding.
             assert!(end >= ends[until as usize] && end < ends[until as usize] + 300);
             let mut config = config.clone();
             config.root = dir.path().join("copy");

@@ -20,14 +20,15 @@ pub enum TagsCode {
 /// How much of the *reserve* an append may use: the disk space above `diskSpaceWarningLevelRatio`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendPriorityOnFullDisk {
-    /// None of it: new messages.
+    /// New messages, which may not use the reserve.
     Producer,
-    /// Half of it: what follows from accepted messages, such as retries, dead letters, commits and
-    /// delayed messages that are due. There may be many, which must leave room for the essential
-    /// ones.
+    /// Records that follow from accepted messages, such as retries, dead letters, commits and
+    /// delayed messages that are due. They may use half of the reserve: there can be many of them,
+    /// and they must leave room for essential records.
     FollowUp,
-    /// Nearly all of it: records that consumers or retention wait for, such as leases, whatever
-    /// moves messages out of the oldest segment, and a master's log.
+    /// Records that consumers or retention wait for: leases, copies that move messages out of the
+    /// oldest segment, and the log replicated from a master. They may use nearly all of the
+    /// reserve.
     Essential,
 }
 
@@ -85,7 +86,7 @@ pub struct AppendResult {
     pub store_timestamp: i64,
     /// Position after the last record.
     pub end_phy_offset: u64,
-    /// One for each message, in the same order.
+    /// The position of each message, in the order of the request.
     pub records: SmallVec<[AppendedRecord; 4]>,
 }
 
@@ -104,8 +105,8 @@ pub struct DispatchedMessage {
     pub tags_code: i64,
     /// Time of the append, in milliseconds since the epoch.
     pub store_timestamp: i64,
-    /// False for half messages and rollbacks of transactions. They are in the log but in no queue,
-    /// and listeners do not get them. The same for the removal of a light queue.
+    /// False for half messages, rollbacks of transactions and removals of light queues. Such
+    /// records are in the log but in no queue, and listeners do not get them.
     pub(crate) in_consume_queue: bool,
     pub(crate) index_key_hashes: SmallVec<[i32; 2]>,
 }

@@ -1,10 +1,10 @@
 //! Recovery at start: finds the end of the log, and makes queues and index match it.
 //!
-//! Only the log is always right; everything else can be rebuilt from it. Reading starts at our own
-//! `offsets`, if they match the checkpoint. After a restart of the machine only their synced part
-//! is used. Without valid offsets, the start follows upstream's rules (`CommitLog.recoverNormally`
-//! and `recoverAbnormally`). If the offsets describe [another log](identity), everything is
-//! rebuilt.
+//! The log is the source of truth; everything else can be rebuilt from it. The scan starts at the
+//! *saved offsets* (the file `offsets`, see [`CrashRecoveryCheckpoint`]), if they match upstream's
+//! checkpoint. After a reboot of the machine only their synced part is used. Without valid offsets,
+//! the start follows upstream's rules (`CommitLog.recoverNormally` and `recoverAbnormally`). If the
+//! offsets describe [another log](identity), everything is rebuilt.
 //!
 //! The log ends at the first position without a valid record. If the log is known to be longer,
 //! this part is damaged and is skipped. Everything after the end is overwritten with zeros.
@@ -35,18 +35,19 @@ use crate::index::{IndexService, PendingIndexEntry};
 use crate::put::DispatchedMessage;
 use crate::recovery::checkpoint::{CrashRecoveryCheckpoint, StoreCheckpoint, is_same_boot};
 
-/// Most units and index entries that are kept in memory during a long rebuild before they are
-/// written.
+/// Maximum number of units, or of index entries, that a long rebuild keeps in memory before it
+/// writes them.
 const REBUILD_BATCH: usize = 1 << 20;
 
 /// File name of the table of queues.
 pub(crate) const QUEUE_TABLE: &str = "queues";
 
+/// What [`recover`] found out about the store.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct StoreRecoveryResult {
     pub(crate) end_phy_offset: u64,
     /// Queues and index are complete below this position. It equals `end_phy_offset`, except in a
-    /// Raft log, where only entries that are known to be committed count.
+    /// Raft log, where it covers only the entries that are known to be committed.
     pub(crate) confirm_offset: u64,
     /// Start of the last record below `end_phy_offset`, if the scan found one.
     pub(crate) last_record_phy_offset: Option<u64>,
@@ -56,45 +57,57 @@ pub(crate) struct StoreRecoveryResult {
     pub(crate) dispatch_synced_phy_offset: u64,
     /// See [`CrashRecoveryCheckpoint::queue_manifest_end_phy_offset`].
     pub(crate) queue_manifest_end_phy_offset: u64,
-    /// Our own offsets were valid, and nothing below them was lost.
+    /// The saved offsets were valid, and nothing below them was lost.
     pub(crate) was_recovery_checkpoint_valid: bool,
-    /// Queues were missing and were rebuilt. What was known about them is no longer valid.
+    /// Queues were missing and were rebuilt, so what the checkpoint says about them is stale.
     pub(crate) queues_rebuilt: bool,
     /// The log is not the one that the store had before, or records that were on disk are gone.
     pub(crate) was_log_replaced: bool,
 }
 
-/// Returns a position that the log reached for certain, even if parts before it are damaged. After
-/// a clean stop that is at least the start of the last file with a record. After any other stop, it
-/// is the highest position that was on disk for certain. It follows from `flushed`, from our own
-/// offsets, from the checkpoint and from the limit of unflushed bytes.
+/// How the previous process stopped, as far as recovery needs to know.
+#[derive(Clone, Copy)]
+pub(crate) struct PreviousStop {
+    pub(crate) was_clean: bool,
+    /// A position up to which the log was certainly synced.
+    pub(crate) flushed_offset: u64,
+}
+
+/// Returns a position that the log certainly reached, even if parts before it are damaged.
+///
+/// After a clean stop, that is at least the start of the last file with a record. After any other
+/// stop, it is the highest position that was certainly on disk, according to the flushed offset,
+/// the saved offsets, the checkpoint and the limit of unflushed bytes.
 fn known_min_end(
     log: &CommitLogSegments,
     config: &StoreConfig,
     checkpoint: &StoreCheckpoint,
-    own: Option<&CrashRecoveryCheckpoint>,
-    (clean, flushed): (bool, u64),
+    saved_offsets: Option<&CrashRecoveryCheckpoint>,
+    previous_stop: PreviousStop,
 ) -> Result<u64, StoreError> {
-    let mut last_file = 0;
+    // The log extends at least one byte into the last file that begins with a record.
+    let mut min_end_by_files = 0;
     for segment in log.all().iter().rev().filter(|s| !s.is_missing) {
         if is_valid_scan_start(log, segment.base_offset)? {
-            last_file = segment.base_offset + 1;
+            min_end_by_files = segment.base_offset + 1;
             break;
         }
     }
-    Ok(if clean {
-        own.map_or(0, |own| own.dispatched_phy_offset)
-            .max(last_file)
-    } else {
-        let unflushed = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
-        own.map_or(0, |own| own.dispatch_synced_phy_offset)
-            .max(flushed)
-            .max(start_by_time(log, checkpoint)?)
-            .max(last_file.saturating_sub(unflushed))
-    })
+
+    if previous_stop.was_clean {
+        let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
+        return Ok(dispatched_end.max(min_end_by_files));
+    }
+
+    let max_unflushed_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
+    Ok(saved_offsets
+        .map_or(0, |offsets| offsets.dispatch_synced_phy_offset)
+        .max(previous_stop.flushed_offset)
+        .max(start_by_time(log, checkpoint)?)
+        .max(min_end_by_files.saturating_sub(max_unflushed_bytes)))
 }
 
-/// Adds the hashes of a record's keys for the index.
+/// Appends the index hashes of a record's keys to `out`.
 pub(crate) fn index_hashes(
     record: &StoredRecord<'_>,
     key_prefix: i32,
@@ -103,6 +116,7 @@ pub(crate) fn index_hashes(
     if !record::is_indexed(record.sys_flag) {
         return;
     }
+
     if let Some(key) = record.property("UNIQ_KEY") {
         out.push(record::index_hash(key_prefix, &key));
     }
@@ -115,7 +129,8 @@ pub(crate) fn index_hashes(
     }
 }
 
-/// Converts a record from the log into the form that queues and index need.
+/// Converts a record from the log into the form that queues and index need. Returns `None` if the
+/// record names an invalid queue.
 pub(crate) fn arrival(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
@@ -133,10 +148,12 @@ pub(crate) fn arrival(
         }
         Err(e) => return Err(e),
     };
+
     let mut key_hashes = smallvec::SmallVec::new();
     if config.message_index_enable {
         index_hashes(record, queue.index_key_prefix_hash(), &mut key_hashes);
     }
+
     Ok(Some(DispatchedMessage {
         queue_offset: record.queue_offset,
         phy_offset: record.phy_offset,
@@ -149,11 +166,12 @@ pub(crate) fn arrival(
     }))
 }
 
-/// The same for the light queues that contain the record, or that it removes.
+/// Derives from a record's [`arrival`] one entry for each light queue that contains the record, or
+/// that the record removes.
 pub(crate) fn light_arrivals(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
-    own: &DispatchedMessage,
+    arrival: &DispatchedMessage,
 ) -> Vec<DispatchedMessage> {
     lmq::lmq_offsets(record)
         .into_iter()
@@ -163,11 +181,12 @@ pub(crate) fn light_arrivals(
             queue_offset,
             in_consume_queue: queue_offset != lmq::REMOVED,
             index_key_hashes: smallvec::SmallVec::new(),
-            ..own.clone()
+            ..arrival.clone()
         })
         .collect()
 }
 
+/// The consume queue unit that points to this record.
 pub(crate) fn unit(arrival: &DispatchedMessage) -> CqUnit {
     CqUnit {
         phy_offset: arrival.phy_offset as i64,
@@ -176,32 +195,37 @@ pub(crate) fn unit(arrival: &DispatchedMessage) -> CqUnit {
     }
 }
 
-/// Upstream's rule after an unclean stop: start at the newest file whose first record is not newer
-/// than the checkpoint's safe timestamp. Unlike upstream, this requires a complete record, because
-/// a partly written one can have any timestamp. And it ignores files from after the clock was set
-/// back, which only look older than the checkpoint.
+/// Returns where to start the scan after an unclean stop, by upstream's rule: at the newest file
+/// whose first record is not newer than the checkpoint's safe timestamp.
+///
+/// Unlike upstream, this requires a complete record, because a partly written one can have any
+/// timestamp. It also ignores files written after the clock was set back, which only look older
+/// than the checkpoint.
 fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
-    let safe = checkpoint.safe_timestamp();
-    let mut older = Vec::new();
-    let mut latest = i64::MIN;
+    let safe_timestamp = checkpoint.safe_timestamp();
+    let mut candidate_bases = Vec::new();
+    let mut latest_timestamp = i64::MIN;
+
     for segment in log.all().iter().filter(|s| !s.is_missing) {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
-        let Some(first) = first_record(log, segment.base_offset)? else {
+        let Some(first_position) = first_record(log, segment.base_offset)? else {
             continue;
         };
-        let n = log
-            .read(first, &mut head)
+        let read_len = log
+            .read(first_position, &mut head)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
-        match record::store_timestamp(&head[..n]) {
-            Some(time) if (latest..=safe).contains(&time) => {
-                older.push(segment.base_offset);
-                latest = time;
+
+        match record::store_timestamp(&head[..read_len]) {
+            Some(time) if (latest_timestamp..=safe_timestamp).contains(&time) => {
+                candidate_bases.push(segment.base_offset);
+                latest_timestamp = time;
             }
             Some(_) if is_valid_scan_start(log, segment.base_offset)? => break,
             _ => {}
         }
     }
-    for base in older.into_iter().rev() {
+
+    for base in candidate_bases.into_iter().rev() {
         if is_valid_scan_start(log, base)? {
             return Ok(base);
         }
@@ -209,34 +233,38 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
     Ok(log.min_offset())
 }
 
-/// Whether our own offsets are valid. The last record that they name must exist completely.
+/// Whether the saved offsets match the log. The last record that they name must exist completely.
 fn offsets_are_valid(
     log: &CommitLogSegments,
-    own: &CrashRecoveryCheckpoint,
+    offsets: &CrashRecoveryCheckpoint,
 ) -> Result<bool, StoreError> {
-    if own.dispatched_phy_offset < log.min_offset() || own.dispatched_phy_offset > log.last_end() {
+    let dispatched_end = offsets.dispatched_phy_offset;
+    if dispatched_end < log.min_offset() || dispatched_end > log.last_end() {
         return Ok(false);
     }
 
-    let last_record = own.last_record_phy_offset;
-    if last_record == u64::MAX || last_record < log.min_offset() {
-        // No record identifies the log, so reading must start where it cannot cut one off.
-        return Ok(own.dispatched_phy_offset == log.min_offset()
-            || last_record != u64::MAX && is_valid_scan_start(log, own.dispatched_phy_offset)?);
+    let last_record = offsets.last_record_phy_offset;
+    let names_record = last_record != u64::MAX;
+    if !names_record || last_record < log.min_offset() {
+        // No record identifies the log, so the scan must start where it cannot split a record.
+        return Ok(dispatched_end == log.min_offset()
+            || (names_record && is_valid_scan_start(log, dispatched_end)?));
     }
-    Ok(last_record < own.dispatched_phy_offset
-        && identity::has_fingerprint(log, last_record, own.last_record_fingerprint)?
+
+    Ok(last_record < dispatched_end
+        && identity::has_fingerprint(log, last_record, offsets.last_record_fingerprint)?
         && is_valid_scan_start(log, last_record)?)
 }
 
-/// Whether the log has the part that our own offsets call synced, as far as that can be told.
+/// Whether the log contains the part that the saved offsets report as synced, as far as a
+/// fingerprint can show that.
 fn has_synced_part(
     log: &CommitLogSegments,
-    own: &CrashRecoveryCheckpoint,
+    offsets: &CrashRecoveryCheckpoint,
 ) -> Result<bool, StoreError> {
-    match identity::synced_file(log, own.dispatch_synced_phy_offset) {
-        Some(base) => identity::has_fingerprint(log, base, own.synced_file_fingerprint),
-        None => Ok(own.dispatch_synced_phy_offset <= log.min_offset()),
+    match identity::synced_file(log, offsets.dispatch_synced_phy_offset) {
+        Some(base) => identity::has_fingerprint(log, base, offsets.synced_file_fingerprint),
+        None => Ok(offsets.dispatch_synced_phy_offset <= log.min_offset()),
     }
 }
 
@@ -255,24 +283,116 @@ fn first_record(log: &CommitLogSegments, base: u64) -> Result<Option<u64>, Store
     }
 }
 
-/// `flushed` is a position up to which the log was synced for certain.
+/// Finds the end of the log, truncates it there, and brings queues and index up to date with it.
 pub(crate) fn recover(
     log: &Arc<CommitLogSegments>,
     queues: &ConsumeQueueStore,
     index: Option<&IndexService>,
     config: &StoreConfig,
-    (clean, flushed): (bool, u64),
+    previous_stop: PreviousStop,
     checkpoint: &StoreCheckpoint,
-    own: Option<CrashRecoveryCheckpoint>,
+    saved_offsets: Option<CrashRecoveryCheckpoint>,
 ) -> Result<StoreRecoveryResult, StoreError> {
+    let recovery = Recovery {
+        log,
+        queues,
+        index,
+        config,
+    };
     if log.last_end() == 0 {
-        let end_phy_offset = log.min_offset();
-        queues.clear()?;
-        if let Some(index) = index {
+        return recovery.reset_for_empty_log();
+    }
+
+    if config.raft_log.is_none() {
+        let min_end = known_min_end(
+            log,
+            config,
+            checkpoint,
+            saved_offsets.as_ref(),
+            previous_stop,
+        )?;
+        log.set_known_min_end(min_end);
+    }
+
+    let inputs = gather_inputs(log, queues, previous_stop.was_clean, saved_offsets)?;
+    if inputs.is_other_log {
+        tracing::warn!(
+            directory = %log.dir().display(),
+            "the commit log does not match the checkpoint, rebuilding queues and index from it"
+        );
+        recovery.clear_queues_and_index()?;
+    }
+
+    // Bring the index and the light queues up to the position where the replay begins.
+    let plan = recovery.plan_replay(&inputs, checkpoint)?;
+    recovery.catch_up_index(&plan, inputs.min_phy_offset)?;
+    let may_be_foreign_log =
+        inputs.recovery_checkpoint.is_none() && inputs.records_lost_after_phy_offset.is_none();
+    let light_queues_end = plan.queue_start.min(plan.committed_end);
+    light_queues::catch_up(log, queues, config, light_queues_end, may_be_foreign_log)?;
+
+    let replay = recovery.replay_log(&plan)?;
+    recovery.truncate_after(&replay, &inputs)?;
+    recovery.finish(&inputs, &plan, &replay)
+}
+
+/// The parts of a store that [`recover`] works on.
+struct Recovery<'a> {
+    log: &'a CommitLogSegments,
+    queues: &'a ConsumeQueueStore,
+    index: Option<&'a IndexService>,
+    config: &'a StoreConfig,
+}
+
+/// Which parts of the log recovery dispatches again.
+struct ReplayPlan {
+    /// Records from this position on are added to their queues.
+    queue_start: u64,
+    /// Records from this position on are added to the index; `u64::MAX` if there is no index.
+    index_start: u64,
+    /// Position of the newest record that the index already has.
+    last_indexed_phy_offset: Option<u64>,
+    /// Records from this position on are not dispatched, because they may not be committed.
+    /// `u64::MAX` unless this is a Raft log.
+    committed_end: u64,
+}
+
+/// What [`Recovery::replay_log`] found.
+struct ReplayOutcome {
+    /// The end of the valid part of the log.
+    end_phy_offset: u64,
+    /// Queues and index are complete below this position.
+    confirm_offset: u64,
+    /// Number of scanned records, including uncommitted ones.
+    record_count: u64,
+    /// Store timestamp of the last scanned record, even if it is uncommitted.
+    last_store_timestamp: Option<i64>,
+    last_dispatched_record: Option<LastRecord>,
+}
+
+/// The last record that is in the queues.
+#[derive(Clone, Copy)]
+struct LastRecord {
+    phy_offset: u64,
+    store_timestamp: i64,
+}
+
+impl Recovery<'_> {
+    fn clear_queues_and_index(&self) -> Result<(), StoreError> {
+        self.queues.clear()?;
+        if let Some(index) = self.index {
             index.clear(&[])?;
         }
-        queues.set_obsolete_from(end_phy_offset);
-        return Ok(StoreRecoveryResult {
+        Ok(())
+    }
+
+    /// Recovers a store whose log has no content: queues and index must be empty, too.
+    fn reset_for_empty_log(&self) -> Result<StoreRecoveryResult, StoreError> {
+        let end_phy_offset = self.log.min_offset();
+        self.clear_queues_and_index()?;
+        self.queues.set_obsolete_from(end_phy_offset);
+
+        Ok(StoreRecoveryResult {
             end_phy_offset,
             confirm_offset: end_phy_offset,
             last_record_phy_offset: None,
@@ -283,202 +403,307 @@ pub(crate) fn recover(
             was_recovery_checkpoint_valid: false,
             queues_rebuilt: false,
             was_log_replaced: false,
-        });
-    }
-    let min = log.min_offset();
-    if config.raft_log.is_none() {
-        let stop = (clean, flushed);
-        log.set_known_min_end(known_min_end(log, config, checkpoint, own.as_ref(), stop)?);
+        })
     }
 
-    let known = gather_inputs(log, queues, clean, own)?;
-    if known.is_other_log {
-        tracing::warn!(
-            directory = %log.dir().display(),
-            "the commit log does not match the checkpoint, rebuilding queues and index from it"
-        );
-        queues.clear()?;
-        if let Some(index) = index {
-            index.clear(&[])?;
+    /// Decides where the replay starts for the queues and for the index. Also clears an index that
+    /// has lost files, and tells the queues what content to expect when they are loaded.
+    fn plan_replay(
+        &self,
+        inputs: &StoreRecoveryInputs,
+        checkpoint: &StoreCheckpoint,
+    ) -> Result<ReplayPlan, StoreError> {
+        let saved_offsets = inputs.recovery_checkpoint.as_ref();
+        if inputs.lacks_queues()
+            && let Some(offsets) = saved_offsets
+        {
+            tracing::warn!(
+                found = inputs.queue_count,
+                expected = offsets.queue_count,
+                "consume queues are missing, rebuilding all of them from the log"
+            );
         }
-    }
+        let queue_start = match inputs.for_queues() {
+            ConsumeQueueRecoveryStartPoint::At(position) => position,
+            ConsumeQueueRecoveryStartPoint::NewestInQueues => self.queues.max_phy_offset()?,
+            ConsumeQueueRecoveryStartPoint::ByCheckpoint => start_by_time(self.log, checkpoint)?,
+        };
 
-    let own = &known.recovery_checkpoint;
-    let trusted = known.complete_offsets();
-    let queues_rebuilt = known.queue_count == 0 || known.lacks_queues() || known.is_other_log;
-    if let Some(own) = own.as_ref().filter(|_| known.lacks_queues()) {
-        tracing::warn!(
-            found = known.queue_count,
-            expected = own.queue_count,
-            "consume queues are missing, rebuilding all of them from the log"
-        );
-    }
-    let queue_start = match known.for_queues() {
-        ConsumeQueueRecoveryStartPoint::At(position) => position,
-        ConsumeQueueRecoveryStartPoint::NewestInQueues => queues.max_phy_offset()?,
-        ConsumeQueueRecoveryStartPoint::ByCheckpoint => start_by_time(log, checkpoint)?,
-    };
-    let mut expected = match own {
-        Some(_) => {
-            let path = config.root.join(QUEUE_TABLE);
+        // The table of queues is valid only together with the saved offsets.
+        let mut manifest = if saved_offsets.is_some() {
+            let path = self.config.root.join(QUEUE_TABLE);
             queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))?
-        }
-        None => queue_table::ConsumeQueueAndIndexManifest::default(),
-    };
-    if let Some(index) = index
-        && index.lost_files(&expected.index_file_names, min)
-    {
-        tracing::warn!("index files are missing, rebuilding the index from the log");
-        index.clear(&expected.index_file_names)?;
-    }
-    let indexed_to = index.and_then(IndexService::last_phy);
-    let index_start = index.map_or(u64::MAX, |index| {
-        known.for_index(indexed_to, index.is_newest_file_empty())
-    });
-    if let Some(own) = own
-        && queue_start >= own.dispatch_synced_phy_offset
-    {
-        expect_unsynced_units(
-            log,
-            queues,
-            own.queue_manifest_end_phy_offset..queue_start,
-            &mut expected.queues,
-        )?;
-        queues.set_expected(expected.queues);
-    }
-    let index_record = |position: u64, record: &StoredRecord<'_>| -> Result<(), StoreError> {
-        let Some(index) = index.filter(|_| indexed_to.is_none_or(|to| position >= to)) else {
-            return Ok(());
-        };
-        dispatch_to_index(index, position, record)
-    };
-    let queue_start = known.clamp_to_log(queue_start);
-    // The index may be much further behind than the queues. The end of this part says nothing about
-    // the end of the log.
-    if index_start < queue_start {
-        let from = if is_valid_scan_start(log, index_start)? {
-            index_start
         } else {
-            min
+            queue_table::ConsumeQueueAndIndexManifest::default()
         };
-        scan(log, from, queue_start, |position, record, _| {
-            index_record(position, record)
-        })?;
+
+        if let Some(index) = self.index
+            && index.lost_files(&manifest.index_file_names, inputs.min_phy_offset)
+        {
+            tracing::warn!("index files are missing, rebuilding the index from the log");
+            index.clear(&manifest.index_file_names)?;
+        }
+        let last_indexed_phy_offset = self.index.and_then(IndexService::last_phy);
+        let index_start = self.index.map_or(u64::MAX, |index| {
+            inputs.for_index(last_indexed_phy_offset, index.is_newest_file_empty())
+        });
+
+        if let Some(offsets) = saved_offsets
+            && queue_start >= offsets.dispatch_synced_phy_offset
+        {
+            let unsynced_range = offsets.queue_manifest_end_phy_offset..queue_start;
+            expect_unsynced_units(self.log, self.queues, unsynced_range, &mut manifest.queues)?;
+            self.queues.set_expected(manifest.queues);
+        }
+
+        // Only committed entries are added to queues, so everything that was dispatched is
+        // committed.
+        let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
+        let committed_end = match self.config.raft_log {
+            Some(raft_log) => raft_log.committed_phy_offset.max(dispatched_end),
+            None => u64::MAX,
+        };
+
+        Ok(ReplayPlan {
+            queue_start: inputs.clamp_to_log(queue_start),
+            index_start,
+            last_indexed_phy_offset,
+            committed_end,
+        })
     }
-    // Only committed entries are added to queues, so everything below `dispatched` was committed.
-    let committed = match config.raft_log {
-        Some(frames) => frames
-            .committed_phy_offset
-            .max(own.as_ref().map_or(0, |own| own.dispatched_phy_offset)),
-        None => u64::MAX,
-    };
-    let is_foreign = own.is_none() && known.records_lost_after_phy_offset.is_none();
-    light_queues::catch_up(log, queues, config, queue_start.min(committed), is_foreign)?;
-    let mut last = None;
-    let mut newest = None;
-    let mut record_count = 0u64;
-    let end = scan(log, queue_start, u64::MAX, |position, record, _| {
-        record_count += 1;
-        newest = Some(record.store_timestamp);
-        if position >= committed {
+
+    /// Indexes the records before the queues' start, because the index may lag far behind the
+    /// queues. Where this scan ends says nothing about the end of the log.
+    fn catch_up_index(&self, plan: &ReplayPlan, log_start: u64) -> Result<(), StoreError> {
+        if plan.index_start >= plan.queue_start {
             return Ok(());
         }
-        last = Some((position, record.store_timestamp));
+
+        let scan_start = if is_valid_scan_start(self.log, plan.index_start)? {
+            plan.index_start
+        } else {
+            log_start
+        };
+        scan(
+            self.log,
+            scan_start,
+            plan.queue_start,
+            |position, record, _| self.index_record(plan, position, record),
+        )?;
+        Ok(())
+    }
+
+    /// Adds a record to the index, unless the index already has a later one.
+    fn index_record(
+        &self,
+        plan: &ReplayPlan,
+        position: u64,
+        record: &StoredRecord<'_>,
+    ) -> Result<(), StoreError> {
+        let is_indexed = plan
+            .last_indexed_phy_offset
+            .is_some_and(|last| position < last);
+        match self.index {
+            Some(index) if !is_indexed => dispatch_to_index(index, position, record),
+            _ => Ok(()),
+        }
+    }
+
+    /// Scans the log from the queues' start to its end, and dispatches the committed records.
+    fn replay_log(&self, plan: &ReplayPlan) -> Result<ReplayOutcome, StoreError> {
+        let log_start = self.log.min_offset();
+        let mut last_dispatched_record = None;
+        let mut last_store_timestamp = None;
+        let mut record_count = 0u64;
+
+        let scan_end = scan(
+            self.log,
+            plan.queue_start,
+            u64::MAX,
+            |position, record, _| {
+                record_count += 1;
+                last_store_timestamp = Some(record.store_timestamp);
+                if position >= plan.committed_end {
+                    return Ok(());
+                }
+                last_dispatched_record = Some(LastRecord {
+                    phy_offset: position,
+                    store_timestamp: record.store_timestamp,
+                });
+                self.replay_record(plan, position, record)
+            },
+        )?;
+
+        let end_phy_offset = match self.config.raft_log {
+            Some(_) => frame::unpadded_end(self.log, scan_end)?,
+            None => scan_end,
+        };
+        Ok(ReplayOutcome {
+            end_phy_offset,
+            confirm_offset: end_phy_offset.min(plan.committed_end).max(log_start),
+            record_count,
+            last_store_timestamp,
+            last_dispatched_record,
+        })
+    }
+
+    /// Adds a committed record to its queues and to the index.
+    fn replay_record(
+        &self,
+        plan: &ReplayPlan,
+        position: u64,
+        record: &StoredRecord<'_>,
+    ) -> Result<(), StoreError> {
         // Units that point to this record or beyond are obsolete, because these records are being
         // read again.
-        queues.set_obsolete_from(position);
+        self.queues.set_obsolete_from(position);
         if record::enters_queue(record.sys_flag) {
-            dispatch_to_queues(queues, record, config)?;
-            light_queues::dispatch(queues, record, config)?;
+            dispatch_to_queues(self.queues, record, self.config)?;
+            light_queues::dispatch(self.queues, record, self.config)?;
         }
-        if position >= index_start {
-            index_record(position, record)
-        } else {
-            Ok(())
+
+        if position >= plan.index_start {
+            self.index_record(plan, position, record)?;
         }
-    })?;
-    let end_phy_offset = match config.raft_log {
-        Some(_) => frame::unpadded_end(log, end)?,
-        None => end,
-    };
-    let confirm = end_phy_offset.min(committed).max(min);
-    queues.set_obsolete_from(confirm);
-    if config.raft_log.is_some() && own.is_none() {
-        queues.truncate_to(confirm)?;
+        Ok(())
     }
-    queues.light_queue_index.truncate_to(confirm, min)?;
-    queues.light_queue_index.cover(confirm);
-    if let Err(error) = queues.light_queue_index.expire(min) {
-        tracing::error!(%error, "expired messages stay in their light queues");
-    }
-    log.truncate(end_phy_offset)?;
-    if let Some(index) = index {
-        ignore_disk_full(index.catch_up())?;
-        if index.last_phy().is_some_and(|last| last >= confirm) {
-            index.truncate_to(confirm)?;
+
+    /// Removes everything after the end of the log, and all that queues and index hold from the
+    /// confirm offset on.
+    fn truncate_after(
+        &self,
+        replay: &ReplayOutcome,
+        inputs: &StoreRecoveryInputs,
+    ) -> Result<(), StoreError> {
+        let confirm_offset = replay.confirm_offset;
+        self.queues.set_obsolete_from(confirm_offset);
+        if self.config.raft_log.is_some() && inputs.recovery_checkpoint.is_none() {
+            self.queues.truncate_to(confirm_offset)?;
         }
+
+        let light_index = &self.queues.light_queue_index;
+        light_index.truncate_to(confirm_offset, inputs.min_phy_offset)?;
+        light_index.cover(confirm_offset);
+        if let Err(error) = light_index.expire(inputs.min_phy_offset) {
+            tracing::error!(%error, "expired messages stay in their light queues");
+        }
+
+        self.log.truncate(replay.end_phy_offset)?;
+
+        if let Some(index) = self.index {
+            ignore_disk_full(index.catch_up())?;
+            if index.last_phy().is_some_and(|last| last >= confirm_offset) {
+                index.truncate_to(confirm_offset)?;
+            }
+        }
+        Ok(())
     }
-    if let (None, Some(own)) = (last, own)
-        && own.last_record_phy_offset != u64::MAX
-        && own.last_record_phy_offset >= min
-        && own.dispatched_phy_offset <= end_phy_offset
-    {
+
+    /// Reads the last record that the saved offsets name, if it is still in the log.
+    fn saved_last_record(
+        &self,
+        inputs: &StoreRecoveryInputs,
+        log_end: u64,
+    ) -> Result<Option<LastRecord>, StoreError> {
+        let Some(offsets) = &inputs.recovery_checkpoint else {
+            return Ok(None);
+        };
+        let phy_offset = offsets.last_record_phy_offset;
+        let is_in_log = phy_offset != u64::MAX
+            && phy_offset >= inputs.min_phy_offset
+            && offsets.dispatched_phy_offset <= log_end;
+        if !is_in_log {
+            return Ok(None);
+        }
+
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
-        log.read(own.last_record_phy_offset, &mut head)
-            .map_err(|e| StoreError::io("read", log.dir(), e))?;
-        last = record::store_timestamp(&head).map(|t| (own.last_record_phy_offset, t));
+        self.log
+            .read(phy_offset, &mut head)
+            .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
+        Ok(
+            record::store_timestamp(&head).map(|store_timestamp| LastRecord {
+                phy_offset,
+                store_timestamp,
+            }),
+        )
     }
-    let recovery_offsets_valid = trusted.is_some_and(|own| {
-        own.dispatched_phy_offset == queue_start && own.dispatched_phy_offset <= end_phy_offset
-    });
-    if !recovery_offsets_valid && queues.has_unverified_queues() {
-        // The table of queues will be deleted. Rebuild now what it shows to be missing.
-        queues.load_all()?;
-        queues.write_dirty(u64::MAX)?;
-        queues.sync()?;
-    }
-    let synced = match trusted {
-        Some(own) if clean => own.dispatched_phy_offset,
-        _ => own.as_ref().map_or(0, |own| own.dispatch_synced_phy_offset),
-    };
-    // A clean stop leaves no record to dispatch, so this checkpoint was written for another log.
-    let is_checkpoint_wrong = clean && own.is_none() && record_count > 0;
-    Ok(StoreRecoveryResult {
-        end_phy_offset,
-        confirm_offset: confirm,
-        last_record_phy_offset: last.map(|l| l.0),
-        last_store_timestamp: newest.or(last.map(|l| l.1)),
-        scanned_record_count: record_count,
-        dispatch_synced_phy_offset: synced.min(queue_start).min(confirm),
-        queue_manifest_end_phy_offset: match trusted {
-            Some(own) if recovery_offsets_valid => own.queue_manifest_end_phy_offset.min(confirm),
-            _ => queue_start.min(confirm),
-        },
-        was_recovery_checkpoint_valid: recovery_offsets_valid,
-        // Without our offsets, the next start would begin at the checkpoint. That may lie behind
+
+    /// Decides how much of the saved offsets still holds after the replay, and builds the result.
+    fn finish(
+        &self,
+        inputs: &StoreRecoveryInputs,
+        plan: &ReplayPlan,
+        replay: &ReplayOutcome,
+    ) -> Result<StoreRecoveryResult, StoreError> {
+        let last_record = match replay.last_dispatched_record {
+            Some(record) => Some(record),
+            None => self.saved_last_record(inputs, replay.end_phy_offset)?,
+        };
+
+        // The saved offsets stay valid if the replay began exactly at them.
+        let valid_offsets = inputs.complete_offsets().filter(|offsets| {
+            offsets.dispatched_phy_offset == plan.queue_start
+                && offsets.dispatched_phy_offset <= replay.end_phy_offset
+        });
+        if valid_offsets.is_none() && self.queues.has_unverified_queues() {
+            // The table of queues will be deleted. Rebuild now what it shows to be missing.
+            self.queues.load_all()?;
+            self.queues.write_dirty(u64::MAX)?;
+            self.queues.sync()?;
+        }
+
+        let saved_offsets = inputs.recovery_checkpoint.as_ref();
+        let synced_end = match inputs.complete_offsets() {
+            Some(offsets) if inputs.was_clean_shutdown => offsets.dispatched_phy_offset,
+            _ => saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset),
+        };
+        let manifest_end = valid_offsets.map_or(plan.queue_start, |offsets| {
+            offsets.queue_manifest_end_phy_offset
+        });
+
+        let were_queues_missing =
+            inputs.queue_count == 0 || inputs.lacks_queues() || inputs.is_other_log;
+        // A clean stop leaves no record to dispatch, so this checkpoint was written for another
+        // log.
+        let is_checkpoint_wrong =
+            inputs.was_clean_shutdown && saved_offsets.is_none() && replay.record_count > 0;
+        // Without saved offsets, the next start would begin at the checkpoint. That may lie after
         // units that were replaced here and are not on disk yet.
-        queues_rebuilt: queues_rebuilt
-            || is_checkpoint_wrong
-            || !recovery_offsets_valid
-                && (own.is_some() || known.records_lost_after_phy_offset.is_some()),
-        was_log_replaced: known.is_other_log,
-    })
+        let had_offsets = saved_offsets.is_some() || inputs.records_lost_after_phy_offset.is_some();
+        let are_offsets_discarded = had_offsets && valid_offsets.is_none();
+
+        Ok(StoreRecoveryResult {
+            end_phy_offset: replay.end_phy_offset,
+            confirm_offset: replay.confirm_offset,
+            last_record_phy_offset: last_record.map(|record| record.phy_offset),
+            last_store_timestamp: replay
+                .last_store_timestamp
+                .or(last_record.map(|record| record.store_timestamp)),
+            scanned_record_count: replay.record_count,
+            dispatch_synced_phy_offset: synced_end.min(plan.queue_start).min(replay.confirm_offset),
+            queue_manifest_end_phy_offset: manifest_end.min(replay.confirm_offset),
+            was_recovery_checkpoint_valid: valid_offsets.is_some(),
+            queues_rebuilt: were_queues_missing || is_checkpoint_wrong || are_offsets_discarded,
+            was_log_replaced: inputs.is_other_log,
+        })
+    }
 }
 
-/// The table of queues is as old as the last sync. Extends it by the records that were dispatched
-/// since then and that recovery skips, so that the loss of their units is noticed, too.
+/// Extends the table of queues, which dates from the last sync, by the records that were dispatched
+/// since then and that recovery skips. So the loss of their units is noticed, too.
 fn expect_unsynced_units(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
-    unsynced: Range<u64>,
-    expected: &mut CheckpointedQueueOffsetRanges,
+    unsynced_range: Range<u64>,
+    expected_ranges: &mut CheckpointedQueueOffsetRanges,
 ) -> Result<(), StoreError> {
-    let from = unsynced.start.max(log.min_offset());
-    scan(log, from, unsynced.end, |_, record, _| {
+    let from = unsynced_range.start.max(log.min_offset());
+    scan(log, from, unsynced_range.end, |_, record, _| {
         // Light queues have no directory, and neither has a topic that was deleted during a send.
         if record::enters_queue(record.sys_flag) && queues.contains(record.topic, record.queue_id) {
             let queue = (record.topic.to_owned(), record.queue_id);
-            expected.entry(queue).or_default().max_offset = record.queue_offset.saturating_add(1);
+            expected_ranges.entry(queue).or_default().max_offset =
+                record.queue_offset.saturating_add(1);
         }
         Ok(())
     })?;
@@ -490,35 +715,35 @@ fn gather_inputs(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
     was_clean_shutdown: bool,
-    own: Option<CrashRecoveryCheckpoint>,
+    saved_offsets: Option<CrashRecoveryCheckpoint>,
 ) -> Result<StoreRecoveryInputs, StoreError> {
-    let mut known = StoreRecoveryInputs {
+    let mut inputs = StoreRecoveryInputs {
         min_phy_offset: log.min_offset(),
         last_segment_end: log.last_end(),
         was_clean_shutdown,
-        // The index of the light queues alone does not show that the other queues are there.
+        // The index of the light queues alone does not prove that the other queues exist.
         queue_count: match queues.count() {
             0 => 0,
             _ => queues.count_on_disk() as u64,
         },
         ..StoreRecoveryInputs::default()
     };
-    let Some(own) = own else {
-        return Ok(known);
+    let Some(saved_offsets) = saved_offsets else {
+        return Ok(inputs);
     };
 
-    let is_intact = was_clean_shutdown || is_same_boot(&own.os_boot_id);
-    let names_record = (log.min_offset()..u64::MAX).contains(&own.last_record_phy_offset);
-    if offsets_are_valid(log, &own)? {
-        known.is_checkpointed_data_intact = is_intact;
-        known.recovery_checkpoint = Some(own);
-    } else if is_intact && names_record || !has_synced_part(log, &own)? {
+    let is_intact = was_clean_shutdown || is_same_boot(&saved_offsets.os_boot_id);
+    let names_record = (log.min_offset()..u64::MAX).contains(&saved_offsets.last_record_phy_offset);
+    if offsets_are_valid(log, &saved_offsets)? {
+        inputs.is_checkpointed_data_intact = is_intact;
+        inputs.recovery_checkpoint = Some(saved_offsets);
+    } else if (is_intact && names_record) || !has_synced_part(log, &saved_offsets)? {
         // A power cut does not explain the difference.
-        known.is_other_log = true;
-    } else if is_valid_scan_start(log, own.dispatch_synced_phy_offset)? {
-        known.records_lost_after_phy_offset = Some(own.dispatch_synced_phy_offset);
+        inputs.is_other_log = true;
+    } else if is_valid_scan_start(log, saved_offsets.dispatch_synced_phy_offset)? {
+        inputs.records_lost_after_phy_offset = Some(saved_offsets.dispatch_synced_phy_offset);
     }
-    Ok(known)
+    Ok(inputs)
 }
 
 fn dispatch_to_index(
@@ -529,13 +754,14 @@ fn dispatch_to_index(
     let mut hashes = smallvec::SmallVec::new();
     let prefix = record::java_hash(record::java_hash(0, record.topic), "#");
     index_hashes(record, prefix, &mut hashes);
+
     let store_timestamp = record.store_timestamp;
-    let requests = hashes.iter().map(|&hash| PendingIndexEntry {
+    let entries = hashes.iter().map(|&hash| PendingIndexEntry {
         key_hash: hash,
         phy_offset: position,
         store_timestamp,
     });
-    if index.submit(requests) >= REBUILD_BATCH {
+    if index.submit(entries) >= REBUILD_BATCH {
         ignore_disk_full(index.write())?;
     }
     Ok(())
@@ -546,9 +772,11 @@ fn dispatch_to_queues(
     record: &StoredRecord<'_>,
     config: &StoreConfig,
 ) -> Result<(), StoreError> {
-    if let Some(own) = arrival(queues, record, config)?.filter(|own| !own.queue.is_light_queue) {
-        queues.push(&own.queue, own.queue_offset, unit(&own))?;
-        queues.sync_next_offset(&own.queue);
+    if let Some(message) = arrival(queues, record, config)?
+        && !message.queue.is_light_queue
+    {
+        queues.push(&message.queue, message.queue_offset, unit(&message))?;
+        queues.sync_next_offset(&message.queue);
     }
     if queues.unwritten_units() >= REBUILD_BATCH {
         ignore_disk_full(queues.write_dirty(u64::MAX))?;
@@ -568,6 +796,7 @@ pub(crate) fn ignore_disk_full(result: Result<(), StoreError>) -> Result<(), Sto
     }
 }
 
+/// The index entries for the keys of this record.
 pub(crate) fn requests(
     arrival: &DispatchedMessage,
 ) -> impl Iterator<Item = PendingIndexEntry> + '_ {

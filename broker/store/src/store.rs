@@ -1,13 +1,101 @@
 //! The store combines the log, its queues and the index.
 //!
-//! [`MessageStore::append`] assigns offsets to a batch and copies it into the in-memory
+//! [`MessageStore::append`] assigns offsets to a batch and copies it into the *ring*, the in-memory
 //! [`CommitLogTailCache`], under a short lock. [`MessageStore::drive`] writes the ring's new
 //! content to the log, for all threads at once; if another thread is already writing, it returns
-//! immediately. After writing, the messages are added to queues and index, and only then are the
-//! listeners called. So a producer that has its response can also find its message.
+//! immediately. After writing, the messages are *dispatched*, that is, added to queues and index,
+//! and only then are the listeners called. So a producer that has its response can also find its
+//! message.
 //!
-//! Background threads sync the files and delete old ones. [`CommitLogWatermarks`] explains how far
+//! Background threads sync the files and delete old ones. [`CommitLogWatermarks`] shows how far
 //! each step has come.
+//!
+//! # Concurrency
+//!
+//! All threads share one [`MessageStore`]. Reading messages takes none of the six locks below.
+//!
+//! ## Lock order
+//!
+//! A thread that holds one of these locks may only take locks further down the list.
+//!
+//! 1. [`commit_log_reset_lock`] is held while the log is given a new start. Background threads hold
+//!    it while they create or delete a segment, from the moment they confirm which one. It is
+//!    reentrant, because [`start_after`] calls [`start_at`].
+//! 2. [`flush_lock`] is held during a sync of the log, from reading [`written_offset`] until
+//!    [`flushed_offset`] is raised, so that the log is not truncated meanwhile.
+//! 3. [`checkpoint`] is held while queues and index are written out and the offsets are saved, and
+//!    while a topic's queues are deleted or a queue is restarted.
+//! 4. [`writer`] is the right to write the log and to dispatch; its holder is *the writer*.
+//!    [`MessageStore::drive`] only tries this lock, and leaves its work to the holder. So call
+//!    `drive` after holding the lock for any other purpose, if records may have arrived meanwhile.
+//! 5. [`append_state`], the *append lock*, gives records their order. It is needed to copy into the
+//!    ring, to assign queue offsets, and to open or close the leader's gate.
+//! 6. [`queue_under_compaction`] holds the keys of a running compaction, which appends update.
+//!
+//! The store's other mutexes are leaves: none of the six locks is taken while one of them is held.
+//!
+//! ## Who changes which position
+//!
+//! Any thread may load these atomics without a lock.
+//!
+//! | Field | Advanced by |
+//! |---|---|
+//! | [`appended_offset`] | the holder of the append lock |
+//! | [`written_offset`], and before it [`last_written_store_timestamp`] | the writer |
+//! | [`confirm_offset`], [`last_dispatch_limit_phy_offset`] | the writer, when it dispatches |
+//! | [`flushed_offset`], [`last_flushed_store_timestamp`] | the holder of [`flush_lock`] |
+//! | [`requested_confirm_offset`], [`deletable_below_phy_offset`] | any thread |
+//! | [`preallocated_offset`] | the thread `store-prepare` |
+//!
+//! The four watermarks move back only when the log is truncated or given a new start. That takes
+//! [`flush_lock`], [`writer`] and [`append_state`] together, so holding any one of these locks
+//! keeps the watermarks from moving back.
+//!
+//! [`reput_from_offset`] changes between `u64::MAX` and a position only under the append lock.
+//! While it holds a position, the writer advances it, and a truncation or a new start resets it.
+//!
+//! ## Zero fill
+//!
+//! With SYNC_FLUSH, `store-prepare` writes zeros ahead of the writer, and must never overwrite
+//! records. The writer publishes [`ongoing_write_end_phy_offset`]. The preparing thread takes
+//! [`zero_fill_lock`] and publishes [`zero_fill_start_phy_offset`]. Each side then executes a
+//! `SeqCst` fence and loads the other side's position, so at least one of them sees an overlap.
+//! In that case the preparing thread gives up, or the writer waits for [`zero_fill_lock`].
+//!
+//! ## Callbacks
+//!
+//! - [`arrival_listeners`] run on the writer's thread, under [`writer`].
+//! - [`watermark_listeners`] run on any thread, under any of the first four locks or under none.
+//! - Neither kind runs under the append lock, so both may append.
+//! - [`frame_append_hook`] runs under the append lock.
+//! - Retention calls [`segment_deletion_predicate`] without holding a lock.
+//!
+//! [`append_state`]: field@MessageStore::append_state
+//! [`appended_offset`]: field@MessageStore::appended_offset
+//! [`arrival_listeners`]: field@MessageStore::arrival_listeners
+//! [`checkpoint`]: field@MessageStore::checkpoint
+//! [`commit_log_reset_lock`]: field@MessageStore::commit_log_reset_lock
+//! [`confirm_offset`]: field@MessageStore::confirm_offset
+//! [`deletable_below_phy_offset`]: field@MessageStore::deletable_below_phy_offset
+//! [`flush_lock`]: field@MessageStore::flush_lock
+//! [`flushed_offset`]: field@MessageStore::flushed_offset
+//! [`frame_append_hook`]: field@MessageStore::frame_append_hook
+//! [`last_dispatch_limit_phy_offset`]: field@MessageStore::last_dispatch_limit_phy_offset
+//! [`last_flushed_store_timestamp`]: field@MessageStore::last_flushed_store_timestamp
+//! [`last_written_store_timestamp`]: field@MessageStore::last_written_store_timestamp
+//! [`ongoing_write_end_phy_offset`]: field@MessageStore::ongoing_write_end_phy_offset
+//! [`preallocated_offset`]: field@MessageStore::preallocated_offset
+//! [`queue_under_compaction`]: field@MessageStore::queue_under_compaction
+//! [`reput_from_offset`]: field@MessageStore::reput_from_offset
+//! [`requested_confirm_offset`]: field@MessageStore::requested_confirm_offset
+//! [`segment_deletion_predicate`]: field@MessageStore::segment_deletion_predicate
+//! [`start_after`]: MessageStore::start_after
+//! [`start_at`]: MessageStore::start_at
+//! [`watermark_listeners`]: field@MessageStore::watermark_listeners
+//! [`writer`]: field@MessageStore::writer
+//! [`written_offset`]: field@MessageStore::written_offset
+//! [`zero_fill_lock`]: field@MessageStore::zero_fill_lock
+//! [`zero_fill_start_phy_offset`]: field@MessageStore::zero_fill_start_phy_offset
 
 pub(crate) mod background;
 pub(crate) mod cold_read;
@@ -76,19 +164,22 @@ use crate::sync::signal::{CoalescingWakeupFlag, WakeSignal};
 
 /// Interval in which [`MessageStore::wait_flushed`] asks for a sync.
 const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
-/// Most units and index entries that may wait in memory. Above that, appends are refused.
+/// Maximum number of units and index entries that may wait in memory. Above that, appends are
+/// rejected.
 const MAX_UNDISPATCHED: usize = 4 << 20;
 /// Number of waiting index entries that wakes the dispatch thread before its interval ends.
 const INDEX_WAKE: usize = 16 << 10;
 /// Number of unwritten queue units that wakes the dispatch thread.
 const UNITS_WAKE: usize = 64 << 10;
-/// Our own offsets are saved at this interval, or after this many bytes.
+/// The recovery offsets (the file `offsets`) are saved at this interval.
 const OFFSETS_INTERVAL: Duration = Duration::from_secs(1);
+/// Queues and index are synced after this many bytes of the log have been dispatched.
 const OFFSETS_BYTES: u64 = 64 << 20;
 /// Longest time between two syncs of queues and index while they change.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// How far ahead of the written position disk space is prepared, and the size of one step.
+/// How far ahead of the written position disk space is prepared.
 const PREPARE_AHEAD: u64 = 64 << 20;
+/// How much disk space is prepared in one step.
 const PREPARE_STEP: u64 = 16 << 20;
 /// Zeros are never written closer than this to the written position.
 const PREPARE_MARGIN: u64 = 4 << 20;
@@ -97,7 +188,7 @@ const PREPARE_MARGIN: u64 = 4 << 20;
 const MAX_CLOCK_STEP_BACK_MS: i64 = 60_000;
 /// After this many rounds, a caller of `drive` passes the work to a thread of the store.
 const MAX_ROUNDS: usize = 16;
-/// Most slices in one call of `pwritev`.
+/// Maximum number of slices in one call of `pwritev`.
 const MAX_SLICES: usize = 64;
 
 /// When written records become visible to consumers.
@@ -121,8 +212,8 @@ pub struct CommitLogWatermarks {
     pub flushed: u64,
     /// Records below this position are visible to consumers.
     pub confirm: u64,
-    /// The store failed, and the positions will not rise any more. Whoever waits for them must get
-    /// an error.
+    /// The store has failed, and the positions will not rise any more. Requests that wait for them
+    /// must get an error.
     pub has_store_failed: bool,
 }
 
@@ -161,7 +252,7 @@ pub struct QueryMessageResult {
 /// A snapshot of the store's statistics. Counters start at 0 when the store is opened.
 #[derive(Clone, Debug, Default)]
 pub struct StoreStats {
-    /// Used fraction (0 to 1) of the disks that contain the commit log and the consume queues.
+    /// Used fraction (0 to 1) of the disk with the commit log.
     pub commit_log_disk_ratio: f64,
     /// Used fraction (0 to 1) of the disk with the consume queues.
     pub consume_queue_disk_ratio: f64,
@@ -211,7 +302,7 @@ pub(crate) struct CommitLogAppendState {
     segment_end_phy_offset: u64,
     messages_to_dispatch: Vec<DispatchedMessage>,
     last_store_timestamp: i64,
-    /// Whether `append` needs an open gate: in a group that elects its master.
+    /// Whether `append` needs an open gate, as it does in a group that elects its master.
     accepts_appends_only_as_leader: bool,
     /// The master's term or epoch while the gate is open.
     leader_term: Option<u64>,
@@ -246,7 +337,7 @@ pub type CommitLogDeletionPredicate = Box<dyn Fn(Range<u64>) -> bool + Send + Sy
 
 /// The lock on `<root>/lock`, which keeps out other brokers, including Apache's.
 pub(crate) struct StoreDirLock {
-    /// A lock lasts while its file is open.
+    /// The locked files. Each lock lasts as long as its file is open.
     files: Vec<File>,
 }
 
@@ -262,7 +353,7 @@ impl StoreDirLock {
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 return Err(StoreError::Locked(log_dir.to_owned()));
             }
-            // Some file systems, such as NFS, lock only what is open for writing.
+            // Some file systems, such as NFS, lock only files that are open for writing.
             Err(error) => tracing::debug!(%error, "cannot lock the directory of the commit log"),
         }
         Ok(())
@@ -270,13 +361,15 @@ impl StoreDirLock {
 }
 
 /// The commit log with its consume queues and index; upstream's `DefaultMessageStore`.
+///
+/// The header of this type's module describes the locks, and who may change which field.
 pub struct MessageStore {
     pub(crate) config: StoreConfig,
     pub(crate) dynamic_config: DynamicStoreConfig,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) log: Arc<CommitLogSegments>,
-    /// Only in a Raft log.
+    /// The position of each Raft entry; `None` unless this is a Raft log.
     pub(crate) raft_frame_index: Option<RaftFramePositionIndex>,
     /// Only in a Raft log: notifies the Raft implementation of entries that `append` creates.
     frame_append_hook: OnceLock<Arc<dyn RaftFrameAppendHook>>,
@@ -284,38 +377,41 @@ pub struct MessageStore {
     pub(crate) index: Option<IndexService>,
     pub(crate) tail_cache: CommitLogTailCache,
     pub(crate) append_state: Mutex<CommitLogAppendState>,
-    /// Locked after `append`.
+    /// The queue that is being compacted, with the newest record of each key.
     pub(crate) queue_under_compaction: Mutex<Option<QueueUnderCompaction>>,
     writer: CombiningLock<CommitLogWriterState>,
     appended_offset: AtomicU64,
     written_offset: AtomicU64,
     flushed_offset: AtomicU64,
     confirm_offset: AtomicU64,
+    /// Whether the mode is [`ConfirmOffsetAdvanceMode::External`].
     is_confirm_set_by_replication: AtomicBool,
+    /// In that external mode, the position up to which written records may become visible.
     requested_confirm_offset: AtomicU64,
-    /// In a plain log: the limit of the last dispatch. `confirm_offset` is the border of a record,
-    /// so it may have stayed below.
+    /// In a plain log, the position up to which the last dispatch was allowed to go. The confirm
+    /// offset may have stayed below it, because that is always the border of a record.
     last_dispatch_limit_phy_offset: AtomicU64,
     /// If the last data came as raw bytes or received frames, records from this position on are
     /// read back from the log to add them to queues and index. Otherwise `u64::MAX`, because
     /// `append` already provides this information.
     reput_from_offset: AtomicU64,
-    /// Store timestamp of the last record below `written_offset`. Set before `written_offset`.
+    /// Store timestamp of the last record below [`written_offset`](field@Self::written_offset).
     last_written_store_timestamp: AtomicI64,
     last_flushed_store_timestamp: AtomicI64,
-    /// End of the range that the writer is writing, and start of the range that is being filled
-    /// with zeros. The two ranges must never overlap.
+    /// End of the range that the writer is writing.
     ongoing_write_end_phy_offset: AtomicU64,
+    /// Start of the range that is being filled with zeros, or `u64::MAX`.
     zero_fill_start_phy_offset: AtomicU64,
     zero_fill_lock: Mutex<()>,
+    /// Disk space is prepared up to this position.
     preallocated_offset: AtomicU64,
     flush_requested: CoalescingWakeupFlag,
+    /// Wakes the threads in [`Self::wait_flushed`] after a sync or a fatal error.
     flush_done: (Mutex<()>, Condvar),
-    /// Locked while the log is synced, from reading `written_offset` until `flushed_offset` is
-    /// raised. The log must not be cut meanwhile.
+    /// Keeps the log from being truncated while it is synced.
     flush_lock: Mutex<()>,
-    /// Locked while the log is given a new start. Background threads lock it from choosing a
-    /// segment until they have created or deleted it. Lock it before all others.
+    /// Keeps segments from being created or deleted in the background while the log gets a new
+    /// start.
     commit_log_reset_lock: ReentrantMutex<()>,
     flush_state_file: CommitLogFlushStateFile,
     /// Up to this position, the log was written by an earlier process on the same boot. Unsynced
@@ -326,14 +422,15 @@ pub struct MessageStore {
     pub(crate) segment_deletion_predicate: OnceLock<CommitLogDeletionPredicate>,
     fatal_error_reason: Mutex<Option<String>>,
     has_fatal_error: AtomicBool,
-    /// Set if the disk is fuller than the limit, or if a write found no space. In the second case
-    /// only a successful write clears it.
+    /// Why writes are paused. Meaningful only while [`Self::are_writes_paused`] is set.
     pub(crate) pause_reason: Mutex<NotWritableReason>,
-    /// Writes are refused until the disk has space, or the next log file can be opened.
+    /// Set if the disk is fuller than the limit, or if a write lacked disk space or a file
+    /// descriptor. After a failed write, only a successful write ends the pause.
     pub(crate) are_writes_paused: AtomicBool,
     descriptor_shortage_logger: ThrottledReadErrorLogger,
     disk_usage_error_logger: ThrottledReadErrorLogger,
-    /// A round of the writer lacked disk space or a descriptor. The next cleanup repeats it.
+    /// A round of the writer lacked disk space or a file descriptor. The next cleanup round retries
+    /// it.
     pub(crate) is_write_postponed: AtomicBool,
     /// Only segments that end before this position may be deleted. In a Raft log, it is the end of
     /// an entry that can no longer be removed from the log.
@@ -342,7 +439,8 @@ pub struct MessageStore {
     pub(crate) is_manual_cleanup_requested: AtomicBool,
     since_last_cleanup: Mutex<Option<Stopwatch>>,
     pub(crate) clock_step_detector: Mutex<ClockStepDetector>,
-    /// Where the log ended when this broker began to take messages as a master, and when that was.
+    /// Where the log ended when this broker began to accept messages as a master, and the monotonic
+    /// time of that moment or of the last deletion of a topic.
     pub(crate) became_master_offset_and_time: Mutex<Option<(u64, Duration)>>,
     lost_tail: crate::recovery::lost_tail::LostTailMarker,
     since_last_flush: Mutex<Stopwatch>,
@@ -361,11 +459,12 @@ pub struct MessageStore {
     store_dir_lock: Mutex<Option<StoreDirLock>>,
 }
 
+/// State that is protected by [`MessageStore::checkpoint`].
 struct StoreCheckpointWriterState {
     files: StoreCheckpointFiles,
     recovery_checkpoint: CrashRecoveryCheckpoint,
     since_last_sync: Stopwatch,
-    /// The newest record of the index when that was last written.
+    /// Position of the newest record in the index at the time when the index was last written.
     index_written_phy_offset: Option<u64>,
     dispatch_synced_phy_offset: u64,
 }
@@ -394,130 +493,9 @@ impl MessageStore {
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
     ) -> Result<Arc<MessageStore>, StoreError> {
-        let RecoveredStoreComponents {
-            store_dir_lock: root_lock,
-            log,
-            raft_frame_index: frames,
-            queues,
-            index,
-            checkpoint_files: files,
-            checkpoint,
-            flush_state_file: flush_mark,
-            recovery_result: recovered,
-            last_shutdown,
-            lost_tail,
-            flushed_offset,
-            previous_run_end_phy_offset: previous_process_end,
-        } = RecoveredStoreComponents::open(&config, &clock, &disk)?;
-        let end = recovered.end_phy_offset;
-        let memory_bytes = crate::fs::platform::memory_bytes(config.process_memory_limit_bytes);
-        let ring_bytes = config
-            .tail_cache_bytes
-            .max(4 * (config.max_message_size + record::RECORD_OVERHEAD) + CHUNK);
-        let (ring, tail) = CommitLogTailCache::new(ring_bytes, end);
-        let segment_end = end - end % log.segment_size() + log.segment_size();
-        let last_timestamp = recovered.last_store_timestamp.unwrap_or(0);
-        let now = clock.now_ms();
-        let offsets = CrashRecoveryCheckpoint {
-            checkpoint,
-            os_boot_id: boot_id(),
-            // Differs from every real position, so that the first round saves the offsets.
-            dispatched_phy_offset: u64::MAX,
-            dispatch_synced_phy_offset: recovered.dispatch_synced_phy_offset,
-            last_record_phy_offset: recovered.last_record_phy_offset.unwrap_or(u64::MAX),
-            queue_count: 0,
-            last_indexed_phy_offset: u64::MAX,
-            queue_manifest_end_phy_offset: recovered.queue_manifest_end_phy_offset,
-            last_record_fingerprint: 0,
-            synced_file_fingerprint: 0,
-        };
-        let signals = Arc::new(StoreThreadSignals::default());
-        let store = Arc::new(MessageStore {
-            append_state: Mutex::new(CommitLogAppendState {
-                tail_cache_writer: tail,
-                segment_end_phy_offset: segment_end,
-                messages_to_dispatch: Vec::new(),
-                last_store_timestamp: last_timestamp,
-                accepts_appends_only_as_leader: frames.is_some(),
-                leader_term: None,
-                raft_frame_buffer: Vec::new(),
-            }),
-            queue_under_compaction: Mutex::default(),
-            writer: CombiningLock::new(CommitLogWriterState {
-                dispatch_batch: Vec::new(),
-                messages_awaiting_confirm: VecDeque::new(),
-                last_record_phy_offset: recovered.last_record_phy_offset.unwrap_or(u64::MAX),
-            }),
-            appended_offset: AtomicU64::new(end),
-            written_offset: AtomicU64::new(end),
-            flushed_offset: AtomicU64::new(flushed_offset),
-            confirm_offset: AtomicU64::new(recovered.confirm_offset),
-            is_confirm_set_by_replication: AtomicBool::new(frames.is_some()),
-            requested_confirm_offset: AtomicU64::new(recovered.confirm_offset),
-            last_dispatch_limit_phy_offset: AtomicU64::new(0),
-            reput_from_offset: AtomicU64::new(match frames {
-                Some(_) => recovered.confirm_offset,
-                None => u64::MAX,
-            }),
-            last_written_store_timestamp: AtomicI64::new(last_timestamp),
-            last_flushed_store_timestamp: AtomicI64::new(0),
-            ongoing_write_end_phy_offset: AtomicU64::new(end),
-            zero_fill_start_phy_offset: AtomicU64::new(u64::MAX),
-            zero_fill_lock: Mutex::new(()),
-            preallocated_offset: AtomicU64::new(end),
-            flush_requested: CoalescingWakeupFlag::new(),
-            flush_done: (Mutex::new(()), Condvar::new()),
-            flush_lock: Mutex::new(()),
-            commit_log_reset_lock: ReentrantMutex::new(()),
-            flush_state_file: flush_mark,
-            previous_run_end_phy_offset: AtomicU64::new(previous_process_end),
-            arrival_listeners: RwLock::new(Vec::new()),
-            watermark_listeners: RwLock::new(Vec::new()),
-            segment_deletion_predicate: OnceLock::new(),
-            fatal_error_reason: Mutex::new(None),
-            has_fatal_error: AtomicBool::new(false),
-            pause_reason: Mutex::new(NotWritableReason::DiskFull(String::new())),
-            are_writes_paused: AtomicBool::new(false),
-            descriptor_shortage_logger: ThrottledReadErrorLogger::default(),
-            disk_usage_error_logger: ThrottledReadErrorLogger::default(),
-            is_write_postponed: AtomicBool::new(false),
-            deletable_below_phy_offset: AtomicU64::new(if frames.is_some() { 0 } else { u64::MAX }),
-            closed: AtomicBool::new(false),
-            is_manual_cleanup_requested: AtomicBool::new(false),
-            since_last_cleanup: Mutex::new(None),
-            clock_step_detector: Mutex::default(),
-            became_master_offset_and_time: Mutex::default(),
-            lost_tail,
-            since_last_flush: Mutex::new(Stopwatch::start()),
-            cold_read_buffers: ColdReadBufferPool::default(),
-            counters: StoreCounters::default(),
-            usable_ram_bytes: memory_bytes,
-            boot_timestamp: now,
-            recovery_scanned_record_count: recovered.scanned_record_count,
-            was_log_replaced: recovered.was_log_replaced,
-            last_shutdown,
-            truncation_count: AtomicU64::new(0),
-            checkpoint: Mutex::new(StoreCheckpointWriterState {
-                files,
-                recovery_checkpoint: offsets,
-                since_last_sync: Stopwatch::start(),
-                index_written_phy_offset: None,
-                dispatch_synced_phy_offset: recovered.dispatch_synced_phy_offset,
-            }),
-            signals: signals.clone(),
-            threads: Mutex::new(Vec::new()),
-            store_dir_lock: Mutex::new(Some(root_lock)),
-            dynamic_config: DynamicStoreConfig::new(&config),
-            config,
-            clock,
-            disk,
-            log,
-            raft_frame_index: frames,
-            frame_append_hook: OnceLock::new(),
-            queues,
-            index,
-            tail_cache: ring,
-        });
+        let components = RecoveredStoreComponents::open(&config, &clock, &disk)?;
+        let store = Arc::new(Self::from_components(components, config, clock, disk));
+
         store.check_disk();
         if store.config.spawns_background_threads {
             store.start_threads()?;
@@ -526,9 +504,163 @@ impl MessageStore {
         Ok(store)
     }
 
+    /// Builds a store that continues at the end of the recovered log. Starts no thread.
+    fn from_components(
+        components: RecoveredStoreComponents,
+        config: StoreConfig,
+        clock: Arc<dyn Clock>,
+        disk: Arc<dyn Disk>,
+    ) -> Self {
+        let RecoveredStoreComponents {
+            store_dir_lock,
+            log,
+            raft_frame_index,
+            queues,
+            index,
+            checkpoint_files,
+            checkpoint,
+            flush_state_file,
+            recovery_result,
+            last_shutdown,
+            lost_tail,
+            flushed_offset,
+            previous_run_end_phy_offset,
+        } = components;
+
+        let log_end = recovery_result.end_phy_offset;
+        let confirm_offset = recovery_result.confirm_offset;
+        let last_record_phy_offset = recovery_result.last_record_phy_offset.unwrap_or(u64::MAX);
+        let last_store_timestamp = recovery_result.last_store_timestamp.unwrap_or(0);
+        let is_raft_log = raft_frame_index.is_some();
+        let usable_ram_bytes = crate::fs::platform::memory_bytes(config.process_memory_limit_bytes);
+
+        // The ring must hold several messages of the maximum size, whatever is configured.
+        let ring_bytes = config
+            .tail_cache_bytes
+            .max(4 * (config.max_message_size + record::RECORD_OVERHEAD) + CHUNK);
+        let (tail_cache, tail_cache_writer) = CommitLogTailCache::new(ring_bytes, log_end);
+        let segment_end_phy_offset = log_end - log_end % log.segment_size() + log.segment_size();
+
+        let boot_timestamp = clock.now_ms();
+        let recovery_checkpoint = CrashRecoveryCheckpoint {
+            checkpoint,
+            os_boot_id: boot_id(),
+            // Differs from every real position, so that the first round saves the offsets.
+            dispatched_phy_offset: u64::MAX,
+            dispatch_synced_phy_offset: recovery_result.dispatch_synced_phy_offset,
+            last_record_phy_offset,
+            queue_count: 0,
+            last_indexed_phy_offset: u64::MAX,
+            queue_manifest_end_phy_offset: recovery_result.queue_manifest_end_phy_offset,
+            last_record_fingerprint: 0,
+            synced_file_fingerprint: 0,
+        };
+
+        Self {
+            append_state: Mutex::new(CommitLogAppendState {
+                tail_cache_writer,
+                segment_end_phy_offset,
+                messages_to_dispatch: Vec::new(),
+                last_store_timestamp,
+                accepts_appends_only_as_leader: is_raft_log,
+                leader_term: None,
+                raft_frame_buffer: Vec::new(),
+            }),
+            queue_under_compaction: Mutex::default(),
+            writer: CombiningLock::new(CommitLogWriterState {
+                dispatch_batch: Vec::new(),
+                messages_awaiting_confirm: VecDeque::new(),
+                last_record_phy_offset,
+            }),
+
+            // Positions in the log.
+            appended_offset: AtomicU64::new(log_end),
+            written_offset: AtomicU64::new(log_end),
+            flushed_offset: AtomicU64::new(flushed_offset),
+            confirm_offset: AtomicU64::new(confirm_offset),
+            is_confirm_set_by_replication: AtomicBool::new(is_raft_log),
+            requested_confirm_offset: AtomicU64::new(confirm_offset),
+            last_dispatch_limit_phy_offset: AtomicU64::new(0),
+            reput_from_offset: AtomicU64::new(if is_raft_log {
+                confirm_offset
+            } else {
+                u64::MAX
+            }),
+            last_written_store_timestamp: AtomicI64::new(last_store_timestamp),
+            last_flushed_store_timestamp: AtomicI64::new(0),
+
+            // Preparing and syncing the log's files.
+            ongoing_write_end_phy_offset: AtomicU64::new(log_end),
+            zero_fill_start_phy_offset: AtomicU64::new(u64::MAX),
+            zero_fill_lock: Mutex::new(()),
+            preallocated_offset: AtomicU64::new(log_end),
+            flush_requested: CoalescingWakeupFlag::new(),
+            flush_done: (Mutex::new(()), Condvar::new()),
+            flush_lock: Mutex::new(()),
+            commit_log_reset_lock: ReentrantMutex::new(()),
+            flush_state_file,
+            previous_run_end_phy_offset: AtomicU64::new(previous_run_end_phy_offset),
+
+            // Callbacks.
+            arrival_listeners: RwLock::new(Vec::new()),
+            watermark_listeners: RwLock::new(Vec::new()),
+            segment_deletion_predicate: OnceLock::new(),
+            frame_append_hook: OnceLock::new(),
+
+            // Failures.
+            fatal_error_reason: Mutex::new(None),
+            has_fatal_error: AtomicBool::new(false),
+            pause_reason: Mutex::new(NotWritableReason::DiskFull(String::new())),
+            are_writes_paused: AtomicBool::new(false),
+            descriptor_shortage_logger: ThrottledReadErrorLogger::default(),
+            disk_usage_error_logger: ThrottledReadErrorLogger::default(),
+            is_write_postponed: AtomicBool::new(false),
+
+            // Retention.
+            deletable_below_phy_offset: AtomicU64::new(if is_raft_log { 0 } else { u64::MAX }),
+            is_manual_cleanup_requested: AtomicBool::new(false),
+            since_last_cleanup: Mutex::new(None),
+            clock_step_detector: Mutex::default(),
+
+            closed: AtomicBool::new(false),
+            became_master_offset_and_time: Mutex::default(),
+            lost_tail,
+            since_last_flush: Mutex::new(Stopwatch::start()),
+            cold_read_buffers: ColdReadBufferPool::default(),
+            counters: StoreCounters::default(),
+            usable_ram_bytes,
+            boot_timestamp,
+            recovery_scanned_record_count: recovery_result.scanned_record_count,
+            was_log_replaced: recovery_result.was_log_replaced,
+            last_shutdown,
+            truncation_count: AtomicU64::new(0),
+            checkpoint: Mutex::new(StoreCheckpointWriterState {
+                files: checkpoint_files,
+                recovery_checkpoint,
+                since_last_sync: Stopwatch::start(),
+                index_written_phy_offset: None,
+                dispatch_synced_phy_offset: recovery_result.dispatch_synced_phy_offset,
+            }),
+            signals: Arc::new(StoreThreadSignals::default()),
+            threads: Mutex::new(Vec::new()),
+            store_dir_lock: Mutex::new(Some(store_dir_lock)),
+            dynamic_config: DynamicStoreConfig::new(&config),
+
+            config,
+            clock,
+            disk,
+            log,
+            raft_frame_index,
+            queues,
+            index,
+            tail_cache,
+        }
+    }
+
     fn start_threads(self: &Arc<Self>) -> Result<(), StoreError> {
-        let interval = self.config.flush_interval.max(Duration::from_millis(1));
-        self.thread(
+        let flush_interval = self.config.flush_interval.max(Duration::from_millis(1));
+
+        self.spawn_thread(
             "store-write",
             |s| &s.write,
             Duration::from_secs(1),
@@ -536,25 +668,29 @@ impl MessageStore {
                 store.drive_rounds(usize::MAX);
             },
         )?;
-        self.thread(
+
+        self.spawn_thread(
             "store-flush",
             |s| &s.flush,
-            interval,
+            flush_interval,
             MessageStore::flush_round,
         )?;
-        self.thread(
+
+        self.spawn_thread(
             "store-dispatch",
             |s| &s.dispatch,
             OFFSETS_INTERVAL,
             MessageStore::dispatch_round,
         )?;
-        self.thread(
+
+        self.spawn_thread(
             "store-prepare",
             |s| &s.preallocate,
             Duration::from_secs(1),
             MessageStore::prepare_round,
         )?;
-        self.thread(
+
+        self.spawn_thread(
             "store-clean",
             |s| &s.clean,
             self.config
@@ -564,21 +700,22 @@ impl MessageStore {
         )
     }
 
-    /// Starts a background thread. It holds the store only while it works, so a store that is
-    /// dropped without `shutdown` stops as if the process had been killed.
-    fn thread(
+    /// Starts a background thread that calls `round` whenever its signal is raised or `interval`
+    /// has passed. The thread holds the store only during a round, so a store that is dropped
+    /// without `shutdown` stops as if the process had been killed.
+    fn spawn_thread(
         self: &Arc<Self>,
         name: &str,
         signal: fn(&StoreThreadSignals) -> &WakeSignal,
         interval: Duration,
         round: fn(&MessageStore),
     ) -> Result<(), StoreError> {
-        let store = Arc::downgrade(self);
+        let weak_store = Arc::downgrade(self);
         let signals = self.signals.clone();
         let body = move || {
             while !signals.stop.load(Ordering::Acquire) {
                 signal(&signals).wait(interval);
-                let Some(store) = Weak::upgrade(&store) else {
+                let Some(store) = Weak::upgrade(&weak_store) else {
                     return;
                 };
                 if signals.stop.load(Ordering::Acquire) {
@@ -587,6 +724,7 @@ impl MessageStore {
                 round(&store);
             }
         };
+
         let handle = runtime::thread::spawn(name, body)
             .map_err(|e| StoreError::io("start a thread for", &self.config.root, e))?;
         self.threads.lock().push(handle);
@@ -643,7 +781,8 @@ impl MessageStore {
         }
     }
 
-    /// Returns `None` for damage, which no later attempt gets past.
+    /// Logs why a queue could not be loaded. Returns the error for the caller if a retry may
+    /// succeed, and `None` if the queue is damaged.
     #[cold]
     fn report_failed_load(
         &self,
@@ -667,7 +806,7 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// If a file cannot be read now. The other queues are loaded all the same.
+    /// If a file cannot be read now. The other queues are still loaded.
     pub fn load_queues(
         &self,
         topics: impl IntoIterator<Item = impl AsRef<str>>,
@@ -698,9 +837,10 @@ impl MessageStore {
         self.queues.names()
     }
 
-    /// Topics that have queues, without light queues and those that `leave_out` accepts.
-    pub fn topics_except(&self, leave_out: impl Fn(&str) -> bool) -> Vec<String> {
-        self.queues.topics_except(leave_out)
+    /// The topics that have queues, except for light queues and the topics for which `is_excluded`
+    /// returns true.
+    pub fn topics_except(&self, is_excluded: impl Fn(&str) -> bool) -> Vec<String> {
+        self.queues.topics_except(is_excluded)
     }
 
     /// The ids of a topic's queues; empty for an unknown topic.
@@ -750,8 +890,8 @@ impl MessageStore {
         }
     }
 
-    /// Checks the order of [`CommitLogWatermarks`] in debug builds. The log must not be cut during
-    /// the call, because that moves the positions back.
+    /// Checks the order of [`CommitLogWatermarks`] in debug builds. The log must not be truncated
+    /// during the call, because that moves the positions back.
     fn debug_check(&self) {
         if cfg!(debug_assertions) {
             self.check_invariants();
@@ -760,18 +900,18 @@ impl MessageStore {
 
     /// Panics if the order of [`CommitLogWatermarks`] is wrong.
     pub fn check_invariants(&self) {
-        let w = self.watermarks();
-        assert!(w.appended >= w.written, "{w:?}");
-        assert!(w.written >= w.flushed, "{w:?}");
-        assert!(w.written >= w.confirm, "{w:?}");
+        let watermarks = self.watermarks();
+        assert!(watermarks.appended >= watermarks.written, "{watermarks:?}");
+        assert!(watermarks.written >= watermarks.flushed, "{watermarks:?}");
+        assert!(watermarks.written >= watermarks.confirm, "{watermarks:?}");
     }
 
     /// Chooses what advances the confirm offset from its current position.
-    pub fn set_confirm(&self, confirm: ConfirmOffsetAdvanceMode) {
+    pub fn set_confirm(&self, mode: ConfirmOffsetAdvanceMode) {
         self.requested_confirm_offset
             .store(self.confirm_offset(), Ordering::Release);
         self.is_confirm_set_by_replication.store(
-            confirm == ConfirmOffsetAdvanceMode::External,
+            mode == ConfirmOffsetAdvanceMode::External,
             Ordering::Release,
         );
     }
@@ -796,8 +936,8 @@ impl MessageStore {
         self.arrival_listeners.write().push(listener);
     }
 
-    /// Sets the function that is asked before a file of the log is deleted. It can only be set
-    /// once. A file that must be kept stays even if the disk is full.
+    /// Sets the function that decides whether a file of the log may be deleted. It can only be set
+    /// once. A file that it rejects is kept even if the disk is full.
     pub fn set_deletion_guard(&self, guard: CommitLogDeletionPredicate) {
         let _ = self.segment_deletion_predicate.set(guard);
     }
@@ -809,27 +949,27 @@ impl MessageStore {
         }
     }
 
-    /// Waits until the log is synced up to `position`. Returns false if the store fails or the time
-    /// is over.
+    /// Waits until the log is synced up to `position`. Returns false if the store fails or the
+    /// timeout expires.
     pub fn wait_flushed(&self, position: u64, timeout: Duration) -> bool {
         runtime::blocking::debug_assert_may_block();
         let is_done = || {
-            let is_done =
-                self.flushed_offset() >= position || self.has_fatal_error.load(Ordering::Acquire);
-            if !is_done {
-                // A sync covers only what is written, and another thread may still be writing.
-                self.flush_requested.request(&self.signals.flush);
+            if self.flushed_offset() >= position || self.has_fatal_error.load(Ordering::Acquire) {
+                return true;
             }
-            is_done
+            // Repeat the request each time: a sync covers only what is written, and another thread
+            // may still be writing.
+            self.flush_requested.request(&self.signals.flush);
+            false
         };
+
+        let (mutex, condvar) = &self.flush_done;
         self.clock.wait(&is_done, &mut || {
             let deadline = runtime::time::now() + timeout;
-            let mut guard = self.flush_done.0.lock();
+            let mut guard = mutex.lock();
             while !is_done() && runtime::time::now() < deadline {
-                let retry = runtime::time::now() + FLUSH_REQUEST_INTERVAL;
-                self.flush_done
-                    .1
-                    .wait_until(&mut guard, deadline.min(retry));
+                let next_request_time = runtime::time::now() + FLUSH_REQUEST_INTERVAL;
+                condvar.wait_until(&mut guard, deadline.min(next_request_time));
             }
         });
         self.flushed_offset() >= position
@@ -839,20 +979,26 @@ impl MessageStore {
     pub fn poison(&self, reason: String) {
         self.flush_state_file.record_failure();
         {
-            let mut poison = self.fatal_error_reason.lock();
-            if poison.is_none() {
+            let mut first_reason = self.fatal_error_reason.lock();
+            if first_reason.is_none() {
                 tracing::error!(
                     reason,
                     "the store failed and accepts no writes until the broker is restarted"
                 );
-                *poison = Some(reason);
+                *first_reason = Some(reason);
             }
         }
         self.has_fatal_error.store(true, Ordering::Release);
-        let _guard = self.flush_done.0.lock();
-        self.flush_done.1.notify_all();
-        drop(_guard);
+
+        self.wake_flush_waiters();
         self.notify_watermarks();
+    }
+
+    /// Wakes the threads in [`Self::wait_flushed`].
+    fn wake_flush_waiters(&self) {
+        let (mutex, condvar) = &self.flush_done;
+        let _guard = mutex.lock();
+        condvar.notify_all();
     }
 
     /// Refuses writes until [`Self::check_disk`] finds that the cause is gone.
@@ -886,12 +1032,13 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Repeats a read as long as it fails because the file of a queue cannot be opened for lack of
-    /// descriptors, and blocks meanwhile. Its error need not show the cause.
+    /// Calls `read`, and retries it, blocking, as long as it fails while a queue's file could not
+    /// be opened for lack of file descriptors. The store detects the shortage itself, so the error
+    /// of `read` need not show that cause.
     ///
     /// # Errors
     ///
-    /// That of an attempt during which no descriptor was lacking.
+    /// The error of the first failed attempt during which no descriptor was lacking.
     pub fn read_despite_descriptor_shortage<T, E>(
         &self,
         mut read: impl FnMut() -> Result<T, E>,
@@ -911,10 +1058,11 @@ impl MessageStore {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Makes the existing queues of a topic refuse or accept appends. This fixes the last record of
-    /// a topic that is being deleted. If the topic is created again, its new queues accept records.
-    pub fn set_topic_blocked(&self, topic: &str, refused: bool) {
-        self.queues.set_topic_blocked(topic, refused);
+    /// Makes the existing queues of a topic reject or accept appends. Blocking a topic that is
+    /// being deleted ensures that it gets no further record. If the topic is created again, its new
+    /// queues accept records.
+    pub fn set_topic_blocked(&self, topic: &str, is_blocked: bool) {
+        self.queues.set_topic_blocked(topic, is_blocked);
     }
 
     /// Deletes the queues of a topic, and those of its lite topics. Its records stay in the log
@@ -932,12 +1080,13 @@ impl MessageStore {
         self.queues.delete_topic(topic)
     }
 
-    /// [`Self::set_queue_end`] without reading the queue's files, which would slow down every
-    /// start. Files that were not read since then are right, unless they have no unit.
+    /// Like [`Self::set_queue_end`], but avoids reading the queue's files, which would slow down
+    /// every start. Files that were not read since the start are assumed to be correct, unless they
+    /// have no unit.
     ///
     /// # Errors
     ///
-    /// As that function.
+    /// As [`Self::set_queue_end`].
     pub fn set_queue_end_lazily(
         &self,
         topic: &str,
@@ -971,22 +1120,28 @@ impl MessageStore {
         if self.is_light_queue(topic) {
             return self.set_light_queue_end(topic, end);
         }
+
         let queue = self.queue(topic, queue_id)?;
         let is_outdated = || -> Result<bool, StoreError> {
-            let max = queue.max_offset();
-            let differs = max > end || max < end && queue.min_offset() == max;
-            Ok(differs
-                && queue.end_offset() == max
+            let max_offset = queue.max_offset();
+            let is_too_long = max_offset > end;
+            let is_short_and_empty = max_offset < end && queue.min_offset() == max_offset;
+            let has_pending_appends = || queue.end_offset() != max_offset;
+            Ok((is_too_long || is_short_and_empty)
+                && !has_pending_appends()
                 && !self.queues.has_record_from(&queue, position)?)
         };
         if !is_outdated()? {
             return Ok(());
         }
+
         let mut checkpoint = self.checkpoint.lock();
         if queue.has_files() {
             self.expect_no_queues(&mut checkpoint)?;
         }
-        let restarted = {
+
+        // Check again under the locks, because a record may have been appended meanwhile.
+        let result = {
             let _writer = self.writer.lock();
             let _append = self.append_state.lock();
             match is_outdated() {
@@ -994,14 +1149,16 @@ impl MessageStore {
                 other => other.map(drop),
             }
         };
-        // While we held the lock, other threads left their records for us to write.
+
+        // While we held the writer lock, other threads left their records for us to write.
         drop(checkpoint);
         self.drive();
-        restarted
+        result
     }
 
-    /// Must precede the removal of queue files. Otherwise, after a crash in between, the next start
-    /// would treat them as missing.
+    /// Saves offsets that expect no queues, and removes the table of queues. Call it before
+    /// removing queue files: after a crash in between, the next start would otherwise treat them as
+    /// missing.
     fn expect_no_queues(
         &self,
         checkpoint: &mut StoreCheckpointWriterState,
@@ -1019,14 +1176,15 @@ impl MessageStore {
     /// Reads the counters and asks the file system for the disk usage.
     pub fn stats(&self) -> StoreStats {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let log = self.disk_usage(self.log.dir());
-        let queues = self.disk_usage(&self.config.root);
+        let log_usage = self.disk_usage(self.log.dir());
+        let queues_usage = self.disk_usage(&self.config.root);
         let written = self.written_offset();
+
         StoreStats {
-            commit_log_disk_ratio: log.ratio(),
-            consume_queue_disk_ratio: queues.ratio(),
-            disk_total_bytes: log.total_bytes,
-            disk_free_bytes: log.free_bytes,
+            commit_log_disk_ratio: log_usage.ratio(),
+            consume_queue_disk_ratio: queues_usage.ratio(),
+            disk_total_bytes: log_usage.total_bytes,
+            disk_free_bytes: log_usage.free_bytes,
             dispatch_behind_bytes: written - self.confirm_offset().min(written),
             put_message_times: count(&self.counters.put_times),
             put_message_bytes: count(&self.counters.put_bytes),
@@ -1058,32 +1216,39 @@ impl MessageStore {
             return;
         }
         self.stop_threads();
+
         // Wait for a thread that is still writing.
         while self.has_work() {
             let mut writer = self.writer.lock();
             while self.write_round(&mut writer) {}
         }
         self.flush_all_written();
+
         if !self.has_fatal_error.load(Ordering::Acquire) {
-            match self.save_offsets(true) {
-                Ok(()) if self.written_offset() == self.appended_offset() => {
-                    self.flush_state_file.record_sync(self.flushed_offset());
-                    // Without this file, a Java broker trusts all files.
-                    if let Err(error) = fs::remove_file(abort_file(&self.config)) {
-                        tracing::warn!(%error, "the abort file could not be removed");
-                    }
-                }
-                Ok(()) => {}
-                Err(error) => {
-                    tracing::error!(
-                        error = error_chain(&error),
-                        "the last offsets could not be saved"
-                    );
-                    self.background_failed(error);
-                }
-            }
+            self.record_clean_shutdown();
         }
         *self.store_dir_lock.lock() = None;
+    }
+
+    /// Syncs queues and index and saves the offsets. If the whole log is written, marks the stop as
+    /// clean.
+    fn record_clean_shutdown(&self) {
+        if let Err(error) = self.save_offsets(true) {
+            tracing::error!(
+                error = error_chain(&error),
+                "the last offsets could not be saved"
+            );
+            self.background_failed(error);
+            return;
+        }
+
+        if self.written_offset() == self.appended_offset() {
+            self.flush_state_file.record_sync(self.flushed_offset());
+            // Without this file, a Java broker trusts all files.
+            if let Err(error) = fs::remove_file(abort_file(&self.config)) {
+                tracing::warn!(%error, "the abort file could not be removed");
+            }
+        }
     }
 
     fn stop_threads(&self) {
@@ -1097,6 +1262,7 @@ impl MessageStore {
         ] {
             signal.raise();
         }
+
         for handle in std::mem::take(&mut *self.threads.lock()) {
             if !handle.is_current() {
                 let _ = handle.join();
@@ -1144,6 +1310,7 @@ fn create_abort_file(
     disk.sync_data(&File::open(&config.root)?)
 }
 
+/// Whether the file `abort` shows that the previous process started since the machine last booted.
 fn began_in_this_boot(config: &StoreConfig) -> bool {
     let text = fs::read_to_string(abort_file(config)).unwrap_or_default();
     text.lines()
@@ -1156,6 +1323,7 @@ fn abort_file(config: &StoreConfig) -> PathBuf {
     config.root.join("abort")
 }
 
+/// Locks the store's directory against other brokers.
 pub(crate) fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
     use rustix::fs::FlockOperation::NonBlockingLockExclusive;
     let path = root.join("lock");
@@ -1166,6 +1334,7 @@ pub(crate) fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
         .truncate(false)
         .open(&path)
         .map_err(|e| StoreError::io("open", &path, e))?;
+
     // `flock` keeps out a second store in the same process, `fcntl_lock` a Java broker
     // (`FileChannel.tryLock`).
     for result in [
@@ -1180,6 +1349,7 @@ pub(crate) fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
             Err(e) => return Err(StoreError::io("lock", path, e.into())),
         }
     }
+
     file.write_all(b"lock")
         .map_err(|e| StoreError::io("write", &path, e))?;
     Ok(StoreDirLock { files: vec![file] })

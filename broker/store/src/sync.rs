@@ -1,6 +1,6 @@
-//! Synchronization types that ring, handover and signals use. `tests/interleavings` compiles these
-//! files with types of the loom library instead, which tries all possible orders of the threads'
-//! steps.
+//! Synchronization types that the ring, the combining lock and the signals use.
+//! `tests/interleavings` compiles these files with types of the loom library instead, which tries
+//! all possible orders of the threads' steps.
 
 pub(crate) mod combining_lock;
 pub(crate) mod signal;

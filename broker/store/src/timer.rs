@@ -2,11 +2,13 @@
 //! positions in the log.
 //!
 //! The messages themselves are records of [`TIMER_TOPIC`]. The index has a file for each period of
-//! about 17 minutes, with 32 bytes for each message. Only the file of the current period is in
-//! memory, so the number of waiting messages is limited by the disk alone, and a start does not
-//! read the log. Records are only appended to a file, and duplicates are ignored: after a crash or
-//! a promotion the records behind the last [`TimerDeliveryProgress`] are added again. There is no
-//! clock here.
+//! about 17 minutes, with one entry (a *unit*) of 32 bytes for each message. Only the file of the
+//! current period is in memory, so the number of waiting messages is limited by the disk alone, and
+//! a start does not read the log.
+//!
+//! Units are only ever appended to a file, and duplicates are ignored: after a crash or a
+//! promotion, the records after the last [`TimerDeliveryProgress`] are added again. This module
+//! never reads a clock.
 //!
 //! Apache's broker has the same information in `timerwheel`, `timerlog/` and `config/timercheck`:
 //! see [`upstream`].
@@ -47,10 +49,10 @@ pub const TIMER_ROLLED_FROM: &str = "TIMER_ROLLED_FROM";
 
 /// Length of a file's period in ms.
 const BUCKET_MS: i64 = 1 << 20;
-/// | due 8 | position in the log 8 | size of the record 4 | Java hash of the real topic 4 | kind 4
-/// | CRC of the rest 4 |
+/// Size of a unit in bytes. Its fields and their sizes are: due time (8), position in the log (8),
+/// size of the record (4), Java hash of the real topic (4), kind (4), CRC of the rest (4).
 const UNIT: usize = 32;
-/// Limit of units that are read at once.
+/// Maximum number of units that are read at once.
 const READ_UNITS: usize = 8 << 10;
 
 /// The meaning of a record of the timer topic.
@@ -83,7 +85,7 @@ impl TimerRecordKind {
         Self::ALL.get(usize::try_from(number).ok()?).copied()
     }
 
-    /// The change of the number of waiting messages.
+    /// How a record of this kind changes the number of waiting messages.
     fn pending_delta(self) -> i64 {
         match self {
             Self::Message | Self::Rolled => 1,
@@ -120,7 +122,7 @@ impl TimerIndexEntry {
         bytes
     }
 
-    /// None if the entry was damaged by a power cut.
+    /// Returns `None` if the entry was damaged by a power cut.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (fields, crc) = bytes.split_last_chunk::<4>()?;
         if crc32fast::hash(fields).to_be_bytes() != *crc {
@@ -140,30 +142,36 @@ impl TimerIndexEntry {
     pub fn from_record(bytes: &[u8]) -> Option<(Self, Option<Self>)> {
         let record = StoredRecord::parse(bytes, false).filter(|r| r.topic == TIMER_TOPIC)?;
         let number = |name: &str| record.property(name)?.parse::<i64>().ok();
-        let replaced = number(TIMER_ROLLED_FROM).and_then(|at| u64::try_from(at).ok());
+        let replaced_position =
+            number(TIMER_ROLLED_FROM).and_then(|position| u64::try_from(position).ok());
+        let due_ms = number(TIMER_OUT_MS)?;
+
+        let kind = if record.property(TIMER_DEL_UNIQKEY).is_some() {
+            TimerRecordKind::Delete
+        } else if replaced_position.is_none() && number(TIMER_ROLL_TIMES).is_some() {
+            TimerRecordKind::Rolled
+        } else {
+            TimerRecordKind::Message
+        };
+
         let unit = Self {
-            due_ms: number(TIMER_OUT_MS)?,
+            due_ms,
             phy_offset: record.phy_offset,
             size: record.size as u32,
             topic_hash: java_hash(0, &record.property("REAL_TOPIC").unwrap_or_default()),
-            kind: match () {
-                () if record.property(TIMER_DEL_UNIQKEY).is_some() => TimerRecordKind::Delete,
-                () if replaced.is_none() && number(TIMER_ROLL_TIMES).is_some() => {
-                    TimerRecordKind::Rolled
-                }
-                () => TimerRecordKind::Message,
-            },
+            kind,
         };
-        let replaced = replaced.map(|phy_offset| Self {
+        let replaced_unit = replaced_position.map(|phy_offset| Self {
             phy_offset,
             size: 0,
             kind: TimerRecordKind::Replaced,
             ..unit
         });
-        Some((unit, replaced))
+        Some((unit, replaced_unit))
     }
 }
 
+/// The start of the period that contains this time.
 fn bucket_of(due_ms: i64) -> i64 {
     due_ms.max(0) / BUCKET_MS * BUCKET_MS
 }
@@ -201,6 +209,7 @@ impl CompactTimerIndexEntry {
     }
 }
 
+/// What is known about the file of one period without reading it.
 #[derive(Default)]
 struct TimerIndexPeriodFile {
     entry_count: u64,
@@ -209,27 +218,30 @@ struct TimerIndexPeriodFile {
     pending_count_by_topic_hash: HashMap<i32, i64>,
     /// The unit of the file with the highest position.
     newest: Option<TimerIndexEntry>,
-    /// While records are added again: a position, and the units of the file from there on.
+    /// A cache for detecting duplicates while records are added again: a log position, and the
+    /// file's units from that position on that have not been added again yet.
     unrepeated_entries: Option<(u64, HashSet<TimerIndexEntry>)>,
 }
 
 impl TimerIndexPeriodFile {
-    fn count(&mut self, topic_hash: i32, by: i64) {
-        let waiting = self
+    /// Changes the number of waiting messages of a topic by `delta`.
+    fn count(&mut self, topic_hash: i32, delta: i64) {
+        let pending_count = self
             .pending_count_by_topic_hash
             .entry(topic_hash)
             .or_default();
-        *waiting += by;
-        if *waiting == 0 {
+        *pending_count += delta;
+        if *pending_count == 0 {
             self.pending_count_by_topic_hash.remove(&topic_hash);
         }
     }
 }
 
-/// See the description of this module.
+/// The index of waiting timer messages by their due time. The header of its module describes the
+/// files.
 pub struct TimerIndex {
     dir: PathBuf,
-    /// The files by the begin of their period.
+    /// The files by the start of their period.
     files_by_period_start_ms: BTreeMap<i64, TimerIndexPeriodFile>,
     /// The units of the current period by time.
     loaded_entries_by_due_ms: BTreeMap<i64, Vec<CompactTimerIndexEntry>>,
@@ -237,10 +249,11 @@ pub struct TimerIndex {
     loaded_until_ms: i64,
     /// Messages that are due before this time were delivered before the index was opened.
     delivered_until_ms: i64,
-    /// The unit with the highest position, also if its file is deleted.
+    /// The unit with the highest position, even if its file is deleted.
     last_appended_entry: Option<TimerIndexEntry>,
 }
 
+/// Stores `unit` in `newest` if its record comes later in the log.
 fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
     let is_newer = newest.is_none_or(|newest| newest.phy_offset < unit.phy_offset);
     if is_newer && unit.kind != TimerRecordKind::Replaced {
@@ -264,36 +277,41 @@ impl TimerIndex {
             last_appended_entry: None,
             dir,
         };
+
         let mut newest = None;
         for base in numbered_files(&index.dir)? {
-            let begin = i64::try_from(base).unwrap_or(i64::MAX);
-            if begin != bucket_of(begin) {
+            let period_start = i64::try_from(base).unwrap_or(i64::MAX);
+            if period_start != bucket_of(period_start) {
                 continue;
             }
-            if begin.saturating_add(BUCKET_MS) <= from_ms {
-                fs::remove_file(index.path(begin))?;
+            if period_start.saturating_add(BUCKET_MS) <= from_ms {
+                fs::remove_file(index.path(period_start))?;
                 continue;
             }
-            let mut span = TimerIndexPeriodFile {
+
+            let mut period_file = TimerIndexPeriodFile {
                 // An incomplete unit at the end will be overwritten.
-                entry_count: fs::metadata(index.path(begin))?.len() / UNIT as u64,
+                entry_count: fs::metadata(index.path(period_start))?.len() / UNIT as u64,
                 ..TimerIndexPeriodFile::default()
             };
-            index.read(begin, span.entry_count, |unit| {
+            index.read(period_start, period_file.entry_count, |unit| {
                 keep_newest(&mut newest, &unit);
-                keep_newest(&mut span.newest, &unit);
+                keep_newest(&mut period_file.newest, &unit);
                 if unit.due_ms >= from_ms {
-                    span.count(unit.topic_hash, unit.kind.pending_delta());
+                    period_file.count(unit.topic_hash, unit.kind.pending_delta());
                 }
             })?;
-            index.files_by_period_start_ms.insert(begin, span);
+            index
+                .files_by_period_start_ms
+                .insert(period_start, period_file);
         }
+
         index.last_appended_entry = newest;
         Ok(index)
     }
 
-    /// The unit with the highest position. If the log still has its record, it has those of all
-    /// units.
+    /// The unit with the highest position. If the log still has this unit's record, it also has the
+    /// records of all other units.
     pub fn newest(&self) -> Option<TimerIndexEntry> {
         self.last_appended_entry
     }
@@ -304,8 +322,8 @@ impl TimerIndex {
     ///
     /// If a file cannot be deleted.
     pub fn clear(&mut self) -> io::Result<()> {
-        for begin in std::mem::take(&mut self.files_by_period_start_ms).into_keys() {
-            fs::remove_file(self.path(begin))?;
+        for period_start in std::mem::take(&mut self.files_by_period_start_ms).into_keys() {
+            fs::remove_file(self.path(period_start))?;
         }
         self.loaded_entries_by_due_ms.clear();
         self.last_appended_entry = None;
@@ -313,42 +331,46 @@ impl TimerIndex {
         Ok(())
     }
 
-    fn path(&self, begin: i64) -> PathBuf {
-        self.dir.join(file_name(begin.unsigned_abs()))
+    fn path(&self, period_start: i64) -> PathBuf {
+        self.dir.join(file_name(period_start.unsigned_abs()))
     }
 
+    /// Calls `visit` with each intact unit among the first `unit_count` of a period's file.
     fn read(
         &self,
-        begin: i64,
-        units: u64,
-        mut each: impl FnMut(TimerIndexEntry),
+        period_start: i64,
+        unit_count: u64,
+        mut visit: impl FnMut(TimerIndexEntry),
     ) -> io::Result<()> {
-        let path = self.path(begin);
+        let path = self.path(period_start);
         let file = match File::open(&path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(e) => return Err(e),
         };
-        let mut buffer = vec![0; UNIT * READ_UNITS.min(units as usize)];
-        let mut at = 0;
-        let mut damaged = 0;
-        while at < units {
-            let want = UNIT * READ_UNITS.min((units - at) as usize);
-            let read = read_full_at(&file, &mut buffer[..want], at * UNIT as u64)?;
-            if read < UNIT {
+
+        let mut buffer = vec![0; UNIT * READ_UNITS.min(unit_count as usize)];
+        let mut next_unit = 0;
+        let mut damaged_count = 0;
+        while next_unit < unit_count {
+            let len = UNIT * READ_UNITS.min((unit_count - next_unit) as usize);
+            let read_len = read_full_at(&file, &mut buffer[..len], next_unit * UNIT as u64)?;
+            if read_len < UNIT {
                 break;
             }
-            for bytes in buffer[..read].chunks_exact(UNIT) {
+
+            for bytes in buffer[..read_len].chunks_exact(UNIT) {
                 match TimerIndexEntry::decode(bytes) {
-                    Some(unit) => each(unit),
-                    None => damaged += 1,
+                    Some(unit) => visit(unit),
+                    None => damaged_count += 1,
                 }
             }
-            at += (read / UNIT) as u64;
+            next_unit += (read_len / UNIT) as u64;
         }
-        if damaged > 0 {
-            // The records behind the last progress on disk will be added again.
-            tracing::warn!(path = %path.display(), damaged, "units of the timer index were not on disk");
+
+        if damaged_count > 0 {
+            // The records after the last progress on disk will be added again.
+            tracing::warn!(path = %path.display(), damaged = damaged_count, "units of the timer index were not on disk");
         }
         Ok(())
     }
@@ -360,76 +382,106 @@ impl TimerIndex {
     ///
     /// If an index file cannot be read or written.
     pub fn add(&mut self, units: &[TimerIndexEntry]) -> io::Result<()> {
-        let mut by_span: BTreeMap<i64, Vec<&TimerIndexEntry>> = BTreeMap::new();
+        let mut units_by_period: BTreeMap<i64, Vec<&TimerIndexEntry>> = BTreeMap::new();
         for unit in units {
-            by_span
+            units_by_period
                 .entry(bucket_of(unit.due_ms))
                 .or_default()
                 .push(unit);
         }
-        for (begin, mut units) in by_span {
-            self.remove_duplicates(begin, &mut units)?;
-            let bytes: Vec<u8> = units.iter().flat_map(|unit| unit.encode()).collect();
-            let at = self
-                .files_by_period_start_ms
-                .get(&begin)
-                .map_or(0, |span| span.entry_count);
-            OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(self.path(begin))?
-                .write_all_at(&bytes, at * UNIT as u64)?;
-            let span = self.files_by_period_start_ms.entry(begin).or_default();
-            span.entry_count += units.len() as u64;
-            span.needs_fsync = true;
-            for unit in units {
-                keep_newest(&mut self.last_appended_entry, unit);
-                keep_newest(&mut span.newest, unit);
-                span.count(unit.topic_hash, unit.kind.pending_delta());
-                if begin < self.loaded_until_ms {
-                    let slot = self
-                        .loaded_entries_by_due_ms
-                        .entry(unit.due_ms)
-                        .or_default();
-                    slot.push(CompactTimerIndexEntry::new(unit));
-                }
+
+        for (period_start, mut period_units) in units_by_period {
+            self.remove_duplicates(period_start, &mut period_units)?;
+            self.append_to_period(period_start, &period_units)?;
+        }
+        Ok(())
+    }
+
+    /// Appends units to the file of their period, and to memory if that period is loaded.
+    fn append_to_period(
+        &mut self,
+        period_start: i64,
+        units: &[&TimerIndexEntry],
+    ) -> io::Result<()> {
+        let bytes: Vec<u8> = units.iter().flat_map(|unit| unit.encode()).collect();
+        let entry_count = self
+            .files_by_period_start_ms
+            .get(&period_start)
+            .map_or(0, |period_file| period_file.entry_count);
+        OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(self.path(period_start))?
+            .write_all_at(&bytes, entry_count * UNIT as u64)?;
+
+        let period_file = self
+            .files_by_period_start_ms
+            .entry(period_start)
+            .or_default();
+        period_file.entry_count += units.len() as u64;
+        period_file.needs_fsync = true;
+
+        for &unit in units {
+            keep_newest(&mut self.last_appended_entry, unit);
+            keep_newest(&mut period_file.newest, unit);
+            period_file.count(unit.topic_hash, unit.kind.pending_delta());
+            if period_start < self.loaded_until_ms {
+                let slot = self
+                    .loaded_entries_by_due_ms
+                    .entry(unit.due_ms)
+                    .or_default();
+                slot.push(CompactTimerIndexEntry::new(unit));
             }
         }
         Ok(())
     }
 
-    /// Removes the units that the file of this period has, which would be counted twice. Positions
-    /// alone do not tell: a power cut may have damaged a unit before the newest one.
+    /// Removes from `units` those that the file of this period already has, so that they are not
+    /// counted twice. Comparing positions is not enough, because a power cut may have damaged a
+    /// unit before the newest one.
     fn remove_duplicates(
         &mut self,
-        begin: i64,
+        period_start: i64,
         units: &mut Vec<&TimerIndexEntry>,
     ) -> io::Result<()> {
         let is_record = |unit: &TimerIndexEntry| unit.kind != TimerRecordKind::Replaced;
         let positions = || units.iter().filter(|u| is_record(u)).map(|u| u.phy_offset);
-        let (Some(first), Some(last), Some(span)) = (
+        let (Some(first_position), Some(last_position), Some(period_file)) = (
             positions().min(),
             positions().max(),
-            self.files_by_period_start_ms.get_mut(&begin),
+            self.files_by_period_start_ms.get_mut(&period_start),
         ) else {
             return Ok(());
         };
-        let cached = span.unrepeated_entries.take();
-        let entry_count = span.entry_count;
-        let Some(newest) = span.newest.filter(|newest| first <= newest.phy_offset) else {
+
+        // There can be duplicates only if the file has a unit at or after the first new position.
+        let cache = period_file.unrepeated_entries.take();
+        let entry_count = period_file.entry_count;
+        let Some(newest) = period_file
+            .newest
+            .filter(|newest| first_position <= newest.phy_offset)
+        else {
             return Ok(());
         };
-        let mut known = HashSet::new();
-        match cached {
-            Some((from, cached)) if from <= first => known = cached,
-            _ => self.read(begin, entry_count, |unit| {
-                known.extend((unit.phy_offset >= first || !is_record(&unit)).then_some(unit));
+
+        let mut stored_units = HashSet::new();
+        match cache {
+            Some((cached_from, cached_units)) if cached_from <= first_position => {
+                stored_units = cached_units
+            }
+            _ => self.read(period_start, entry_count, |unit| {
+                if unit.phy_offset >= first_position || !is_record(&unit) {
+                    stored_units.insert(unit);
+                }
             })?,
         }
-        units.retain(|unit| !known.remove(*unit));
-        if let Some(span) = self.files_by_period_start_ms.get_mut(&begin) {
-            span.unrepeated_entries = (last < newest.phy_offset).then_some((last + 1, known));
+        units.retain(|unit| !stored_units.remove(*unit));
+
+        // If more duplicates can follow, keep the remaining units for the next call.
+        if let Some(period_file) = self.files_by_period_start_ms.get_mut(&period_start) {
+            period_file.unrepeated_entries =
+                (last_position < newest.phy_offset).then_some((last_position + 1, stored_units));
         }
         Ok(())
     }
@@ -440,21 +492,23 @@ impl TimerIndex {
     ///
     /// If syncing fails; the data may then be lost.
     pub fn sync(&mut self) -> io::Result<()> {
-        let dirty: Vec<i64> = self
+        let dirty_periods: Vec<i64> = self
             .files_by_period_start_ms
             .iter()
-            .filter(|(_, span)| span.needs_fsync)
-            .map(|(begin, _)| *begin)
+            .filter(|(_, period_file)| period_file.needs_fsync)
+            .map(|(period_start, _)| *period_start)
             .collect();
-        for begin in &dirty {
-            File::open(self.path(*begin))?.sync_data()?;
+
+        for period_start in &dirty_periods {
+            File::open(self.path(*period_start))?.sync_data()?;
         }
-        if !dirty.is_empty() {
+        if !dirty_periods.is_empty() {
             File::open(&self.dir)?.sync_data()?;
         }
-        for begin in dirty {
-            if let Some(span) = self.files_by_period_start_ms.get_mut(&begin) {
-                span.needs_fsync = false;
+
+        for period_start in dirty_periods {
+            if let Some(period_file) = self.files_by_period_start_ms.get_mut(&period_start) {
+                period_file.needs_fsync = false;
             }
         }
         Ok(())
@@ -462,20 +516,23 @@ impl TimerIndex {
 
     /// The next time at which a message may be due.
     pub fn next(&self) -> Option<i64> {
-        let far = self
+        let next_unloaded_period = self
             .files_by_period_start_ms
             .range(self.loaded_until_ms..)
-            .next();
-        let near = self
+            .next()
+            .map(|(period_start, _)| *period_start);
+        let next_loaded_due = self
             .loaded_entries_by_due_ms
             .first_key_value()
             .map(|(due, _)| *due);
-        let far = far.map(|(begin, _)| *begin);
-        near.into_iter().chain(far).min()
+        next_loaded_due
+            .into_iter()
+            .chain(next_unloaded_period)
+            .min()
     }
 
-    /// Removes and returns the units that are due first, if this is not after `until`: their time,
-    /// and the units in the order of the log without duplicates.
+    /// Removes the units with the earliest due time, unless that time is after `until`. Returns the
+    /// time, and the units in the order of the log without duplicates.
     ///
     /// # Errors
     ///
@@ -486,49 +543,55 @@ impl TimerIndex {
                 if *slot.key() > until {
                     return Ok(None);
                 }
-                let (due, near) = slot.remove_entry();
-                if let Some(span) = self.files_by_period_start_ms.get_mut(&bucket_of(due)) {
-                    for unit in &near {
-                        let counts = unit.unit(due).kind.pending_delta();
-                        span.count(unit.topic_hash, -counts);
+
+                let (due, entries) = slot.remove_entry();
+                if let Some(period_file) = self.files_by_period_start_ms.get_mut(&bucket_of(due)) {
+                    for entry in &entries {
+                        let delta = entry.unit(due).kind.pending_delta();
+                        period_file.count(entry.topic_hash, -delta);
                     }
                 }
-                let units = near.into_iter().map(|near| near.unit(due)).collect();
+                let units = entries.into_iter().map(|entry| entry.unit(due)).collect();
                 return Ok(Some((due, sort_and_dedup(units))));
             }
+
             if !self.load_next(until)? {
                 return Ok(None);
             }
         }
     }
 
-    /// Reads the next file, if its period does not begin after `until`.
+    /// Loads the next file into memory, unless its period begins after `until`. Returns whether it
+    /// loaded one.
     fn load_next(&mut self, until: i64) -> io::Result<bool> {
-        let Some((&begin, span)) = self
+        let Some((&period_start, period_file)) = self
             .files_by_period_start_ms
             .range(self.loaded_until_ms..)
             .next()
         else {
             return Ok(false);
         };
-        if begin > until {
+        if period_start > until {
             return Ok(false);
         }
-        let mut near: BTreeMap<i64, Vec<CompactTimerIndexEntry>> = BTreeMap::new();
-        self.read(begin, span.entry_count, |unit| {
+
+        let mut entries_by_due: BTreeMap<i64, Vec<CompactTimerIndexEntry>> = BTreeMap::new();
+        self.read(period_start, period_file.entry_count, |unit| {
             if unit.due_ms >= self.delivered_until_ms {
-                near.entry(unit.due_ms)
+                entries_by_due
+                    .entry(unit.due_ms)
                     .or_default()
                     .push(CompactTimerIndexEntry::new(&unit));
             }
         })?;
-        for (due, units) in near {
+
+        for (due, units) in entries_by_due {
             self.loaded_entries_by_due_ms
                 .entry(due)
                 .or_default()
                 .extend(units);
         }
-        self.loaded_until_ms = begin.saturating_add(BUCKET_MS);
+        self.loaded_until_ms = period_start.saturating_add(BUCKET_MS);
         Ok(true)
     }
 
@@ -549,13 +612,13 @@ impl TimerIndex {
     ///
     /// If a file cannot be deleted.
     pub fn delete_files_before(&mut self, until: i64) -> io::Result<()> {
-        while let Some((&begin, _)) = self.files_by_period_start_ms.first_key_value() {
-            if begin > until.saturating_sub(BUCKET_MS) {
+        while let Some((&period_start, _)) = self.files_by_period_start_ms.first_key_value() {
+            if period_start > until.saturating_sub(BUCKET_MS) {
                 break;
             }
-            match fs::remove_file(self.path(begin)) {
+            match fs::remove_file(self.path(period_start)) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-                _ => self.files_by_period_start_ms.remove(&begin),
+                _ => self.files_by_period_start_ms.remove(&period_start),
             };
         }
         Ok(())
@@ -563,35 +626,36 @@ impl TimerIndex {
 
     /// Number of waiting messages by the hash of their topic.
     pub fn waiting(&self) -> HashMap<i32, i64> {
-        let mut all = HashMap::new();
+        let mut counts = HashMap::new();
         for (hash, count) in self
             .files_by_period_start_ms
             .values()
-            .flat_map(|span| &span.pending_count_by_topic_hash)
+            .flat_map(|period_file| &period_file.pending_count_by_topic_hash)
         {
-            *all.entry(*hash).or_default() += count;
+            *counts.entry(*hash).or_default() += count;
         }
-        all
+        counts
     }
 
-    /// Calls `each` with the units that are not due before `from_ms`, without duplicates.
+    /// Calls `visit` with the units that are not due before `from_ms`, without duplicates.
     ///
     /// # Errors
     ///
-    /// If an index file cannot be read, or `each` fails.
+    /// If an index file cannot be read, or `visit` fails.
     pub fn for_each(
         &self,
         from_ms: i64,
-        mut each: impl FnMut(TimerIndexEntry) -> io::Result<()>,
+        mut visit: impl FnMut(TimerIndexEntry) -> io::Result<()>,
     ) -> io::Result<()> {
-        for (begin, span) in self.files_by_period_start_ms.range(bucket_of(from_ms)..) {
+        for (period_start, period_file) in self.files_by_period_start_ms.range(bucket_of(from_ms)..)
+        {
             let mut units = Vec::new();
-            self.read(*begin, span.entry_count, |unit| {
+            self.read(*period_start, period_file.entry_count, |unit| {
                 if unit.due_ms >= from_ms {
                     units.push(unit);
                 }
             })?;
-            sort_and_dedup(units).into_iter().try_for_each(&mut each)?;
+            sort_and_dedup(units).into_iter().try_for_each(&mut visit)?;
         }
         Ok(())
     }
@@ -602,28 +666,32 @@ impl TimerIndex {
     /// # Errors
     ///
     /// If an index file cannot be read.
-    pub fn only_in(&self, from_ms: i64, log: Range<u64>) -> io::Result<Vec<TimerIndexEntry>> {
-        let mut found = Vec::new();
-        for (begin, span) in self.files_by_period_start_ms.range(bucket_of(from_ms)..) {
-            self.read(*begin, span.entry_count, |unit| {
-                if unit.due_ms >= from_ms && log.contains(&unit.phy_offset) {
-                    found.push(unit);
+    pub fn only_in(&self, from_ms: i64, log_range: Range<u64>) -> io::Result<Vec<TimerIndexEntry>> {
+        let mut units = Vec::new();
+        for (period_start, period_file) in self.files_by_period_start_ms.range(bucket_of(from_ms)..)
+        {
+            self.read(*period_start, period_file.entry_count, |unit| {
+                if unit.due_ms >= from_ms && log_range.contains(&unit.phy_offset) {
+                    units.push(unit);
                 }
             })?;
         }
-        Ok(sort_and_dedup(found))
+        Ok(sort_and_dedup(units))
     }
 }
 
 /// Sorts the units by time and position. Removes duplicates and replaced units.
 fn sort_and_dedup(mut units: Vec<TimerIndexEntry>) -> Vec<TimerIndexEntry> {
-    // A unit of the kind `Replaced` comes directly behind the unit that it replaces.
+    // A unit of the kind `Replaced` is sorted directly after the unit that it replaces.
     units.sort_unstable_by_key(|u| (u.due_ms, u.phy_offset, u.kind.number()));
-    let place = |unit: &TimerIndexEntry| (unit.due_ms, unit.phy_offset);
-    // Apache's timer log may describe a record differently: it has no kind `Rolled`.
-    let of_record = units.chunk_by(|a, b| place(a) == place(b));
-    let last = of_record.filter_map(|units| units.last().copied());
-    last.filter(|unit| unit.kind != TimerRecordKind::Replaced)
+
+    // Keep the last unit of each record. The units of one record need not be equal, because
+    // Apache's timer log has no kind `Rolled`.
+    let record_key = |unit: &TimerIndexEntry| (unit.due_ms, unit.phy_offset);
+    units
+        .chunk_by(|a, b| record_key(a) == record_key(b))
+        .filter_map(|record_units| record_units.last().copied())
+        .filter(|unit| unit.kind != TimerRecordKind::Replaced)
         .collect()
 }
 

@@ -18,7 +18,7 @@ use store::{DoubleBufferedFile, MessageStore};
 
 use crate::common::{TestMessage, append, bodies, open, put, small};
 
-/// Three of these do not fit into one file of the log.
+/// A body so large that three such messages do not fit into one log file.
 const LARGE_BODY: [u8; 6_000] = [b'x'; 6_000];
 
 fn run_alone() -> MutexGuard<'static, ()> {
@@ -26,7 +26,7 @@ fn run_alone() -> MutexGuard<'static, ()> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// No file can be opened until this is dropped.
+/// A guard that lowers the descriptor limit, so that no file can be opened until it is dropped.
 struct DescriptorShortage(Rlimit);
 
 impl DescriptorShortage {

@@ -171,7 +171,7 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
                 // member of a dledger group must be able to vote.
                 crash(store);
                 if round == 3 {
-                    // The index of the light queues must be built again, and finds no room.
+                    // Force a rebuild of the light queue index, for which there is no space.
                     fs::remove_dir_all(root.join("lightqueues")).unwrap();
                     let mut rest = File::options().append(true).open(&ballast).unwrap();
                     while rest.write_all(&[1; 4096]).is_ok() {}
@@ -262,7 +262,7 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
     sender.settle(&store);
     let mut min = 0;
 
-    // Another round may be deleting files.
+    // Retry the check, because another round of retention may be deleting files.
     wait(|| {
         min = store.min_offset("t", 0);
         bodies(&store, "t", 0, min) == sender.acknowledged[min as usize..]
@@ -296,8 +296,8 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
     assert!(store.min_offset("t", 0) > min);
 }
 
-/// Members of a group save their term and vote in such files, and retention saves which entries it
-/// deletes.
+/// Members of a group save their term and vote in a `DoubleBufferedFile`, and retention uses one to
+/// save which entries it deletes.
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
 fn a_file_of_two_slots_is_saved_on_a_full_disk() {

@@ -14,9 +14,9 @@
 //! than the last, terms never decrease, and a frame never crosses a file border, so each file
 //! starts with a frame.
 //!
-//! [`RaftFramePositionIndex`] and the files `<segment>.frames` can be rebuilt from the log. Only
-//! the file `compacted` cannot: it contains index and term of the last entry that retention
-//! deleted.
+//! [`RaftFramePositionIndex`] keeps a table of frame positions for each segment, and saves it in
+//! the sidecar file `<segment>.frames`. Both can be rebuilt from the log. Only the file `compacted`
+//! cannot: it contains the index and term of the last entry that retention deleted.
 
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
@@ -34,8 +34,8 @@ use crate::fs::slot_file::DoubleBufferedFile;
 
 /// Size of a frame's header in bytes.
 pub const FRAME_HEADER: usize = 48;
-/// As a signed number it is negative. A record starts with its size, so no record can be mistaken
-/// for a frame.
+/// The first four bytes of a frame. As a signed number they are negative. A record starts with its
+/// size, so no record can be mistaken for a frame.
 const FRAME_MAGIC: i32 = i32::from_be_bytes([0xD1, b'R', b'C', 0x01]);
 const HEADER_CRC_AT: usize = 36;
 /// Number of newest frames whose headers are kept in memory.
@@ -56,24 +56,30 @@ pub struct RaftFrameHeader {
     pub phy_offset: u64,
     /// Size of header and body.
     pub frame_len: u32,
-    /// [`RaftFrameHeader::RECORDS`] for messages. All other kinds are defined by the Raft implementation.
+    /// [`RaftFrameHeader::RECORDS`] for messages. The Raft implementation defines all other kinds.
     pub kind: u32,
     /// CRC-32 of the body.
     pub crc: u32,
 }
 
 impl RaftFrameHeader {
-    /// The body is a batch of records. Queues and index skip all other kinds.
+    /// The kind of a frame whose body is a batch of records. Queues and index skip all other kinds.
     pub const RECORDS: u32 = 0;
-    /// The entry means nothing.
+    /// The kind of a no-op entry.
     pub const EMPTY: u32 = 1;
-    /// A change of the group's members. The Raft implementation defines its content, and all other
-    /// kinds.
+    /// The kind of a membership change. The Raft implementation defines its content.
     pub const CHANGE: u32 = 2;
 
-    /// Position after its last byte.
+    /// Position after the frame's last byte.
     pub fn end(&self) -> u64 {
         self.phy_offset + u64::from(self.frame_len)
+    }
+
+    fn entry_id(&self) -> RaftEntryId {
+        RaftEntryId {
+            index: self.index,
+            term: self.term,
+        }
     }
 
     /// Encodes the header.
@@ -87,6 +93,7 @@ impl RaftFrameHeader {
         out[32..36].copy_from_slice(&self.kind.to_be_bytes());
         out[40..44].copy_from_slice(&self.crc.to_be_bytes());
         out[44..48].copy_from_slice(&(self.frame_len - FRAME_HEADER as u32).to_be_bytes());
+
         let crc = header_crc(&out);
         out[HEADER_CRC_AT..HEADER_CRC_AT + 4].copy_from_slice(&crc.to_be_bytes());
         out
@@ -111,10 +118,11 @@ impl RaftFrameHeader {
             kind: u32_at(32)?,
             crc: u32_at(40)?,
         };
-        let true_header = begins_frame(bytes)
+
+        let is_valid = begins_frame(bytes)
             && frame.frame_len as usize >= FRAME_HEADER
             && u32_at(44)? == frame.frame_len - FRAME_HEADER as u32;
-        true_header.then_some(frame)
+        is_valid.then_some(frame)
     }
 
     /// Whether `bytes` are this frame's header and undamaged body.
@@ -146,8 +154,8 @@ pub struct RaftEntryId {
     pub term: u64,
 }
 
-/// Called under the append lock before a batch becomes a frame. The Raft leader counts the entry or
-/// rejects it.
+/// Called under the append lock before a batch becomes a frame, so that the Raft leader can
+/// register the entry or reject it.
 pub trait RaftFrameAppendHook: Send + Sync {
     /// The frame of `entry` will start at `position` and have `len` bytes. After `Ok`, the append
     /// cannot fail any more.
@@ -158,49 +166,61 @@ pub trait RaftFrameAppendHook: Send + Sync {
     fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError>;
 }
 
-/// The position of each entry. Everything except `compacted` is a cache of the log's content.
+/// The position of each entry of the Raft log. Everything except the file `compacted` is a cache of
+/// the log's content.
 pub(crate) struct RaftFramePositionIndex {
     commit_log: Arc<CommitLogSegments>,
-    /// Locked while the tables' files or `compacted` are written or removed, so that they match the
-    /// tables at that moment. Lock it before `inner`.
+    /// Locked while the sidecar files or the file `compacted` are written or removed, so that the
+    /// files match the tables at that moment. Lock it before [`Self::inner`].
     compaction_point_file: Mutex<RaftCompactionPointFile>,
-    inner: Mutex<RaftFramePositionIndexState>,
+    inner: Mutex<FrameIndexState>,
 }
 
 #[derive(Default)]
-struct RaftFramePositionIndexState {
+struct FrameIndexState {
     /// The last entry that is no longer in the log.
     last_compacted: RaftEntryId,
-    /// Position of the entry after `last_compacted`.
+    /// Position of the entry after [`Self::last_compacted`].
     first_entry_phy_offset: u64,
     last_entry: RaftEntryId,
-    segments: VecDeque<RaftFramePositionsInSegment>,
+    segments: VecDeque<SegmentFrameTable>,
     recent_headers: VecDeque<RaftFrameHeader>,
 }
 
-struct RaftFramePositionsInSegment {
+/// The table of the frames in one segment.
+struct SegmentFrameTable {
     base_offset: u64,
     first_entry: RaftEntryId,
-    /// Start of each frame, relative to `base_offset`. Always loaded for the last segment, for
-    /// others only while needed.
+    /// Start of each frame, relative to [`Self::base_offset`]. Always loaded for the last segment,
+    /// and for other segments only while needed.
     relative_frame_offsets: Option<Vec<u32>>,
-    /// How many of them are saved in the file.
+    /// How many of [`Self::relative_frame_offsets`] are saved in the sidecar file.
     saved_frame_count: usize,
     frame_count: usize,
 }
 
-/// Prepares the log before recovery: completes deletions that `compacted` announced before a crash,
-/// and sets the start position of an empty log.
+/// What the index knows about an entry without reading its header from the log.
+enum FrameLocation {
+    /// The entry is one of the newest, so its header is in memory.
+    Cached(RaftFrameHeader),
+    /// The entry's header is at this position of the log.
+    At(u64),
+}
+
+/// Prepares the log before recovery: completes deletions that the file `compacted` recorded before
+/// a crash, and sets the start position of an empty log.
 pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile, StoreError> {
     let file = RaftCompactionPointFile::open(log.dir())?;
     let compacted = file.last_compacted;
     let position = file.first_retained_phy_offset;
+
     let bases: Vec<u64> = log.all().iter().map(|s| s.base_offset).collect();
-    let mut begins = Vec::new();
+    let mut first_frames = Vec::new();
     for base in bases {
-        begins.extend(frame_at(log, base)?);
+        first_frames.extend(frame_at(log, base)?);
     }
-    let Some(first) = begins.first() else {
+
+    let Some(first) = first_frames.first() else {
         if position > 0 {
             log.clear(position)?;
         }
@@ -209,85 +229,57 @@ pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile
     if first.index > compacted.index {
         return Ok(file);
     }
-    if !begins.iter().any(|f| f.index == compacted.index + 1) {
+
+    if !first_frames.iter().any(|f| f.index == compacted.index + 1) {
         // The process stopped while it was replacing the whole log by a later part of the leader's
         // log.
         log.clear(position)?;
         return Ok(file);
     }
+
     // Retention saved `compacted` but had not deleted these files yet.
-    for gone in begins.iter().take_while(|f| f.index <= compacted.index) {
+    for stale_frame in first_frames
+        .iter()
+        .take_while(|f| f.index <= compacted.index)
+    {
         log.remove_first()?;
-        remove(&log.dir().join(sidecar_name(gone.phy_offset)))?;
+        remove(&log.dir().join(sidecar_name(stale_frame.phy_offset)))?;
     }
     Ok(file)
 }
 
 /// Returns the end of the last entry, for a log that was scanned up to `end`. Padding after the
-/// last entry does not count unless another entry follows. The position of the next entry must
-/// depend only on the last one, or the members' logs would differ.
+/// last entry is not part of the log unless another entry follows. The position of the next entry
+/// must depend only on the last entry, or the members' logs would differ.
 pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, StoreError> {
     if !end.is_multiple_of(log.segment_size()) || end <= log.min_offset() {
         return Ok(end);
     }
+
     let base = end - log.segment_size();
     let Some(first) = frame_at(log, base)? else {
         return Ok(end);
     };
-    let (offsets, _) = load(log, base, first.index, Some(end))?;
-    let last = base + u64::from(offsets.last().copied().unwrap_or(0));
-    Ok(frame_at(log, last)?.map_or(end, |f| f.end()))
+    let (offsets, _) = load_table(log, base, first.index, Some(end))?;
+    let last_position = base + u64::from(offsets.last().copied().unwrap_or(0));
+    Ok(frame_at(log, last_position)?.map_or(end, |f| f.end()))
 }
 
 impl RaftFramePositionIndex {
-    /// Opens the table of a log that ends at `end`, which must be the end of a frame.
+    /// Opens the index of a log that ends at `end`, which must be the end of a frame.
     pub(crate) fn open(
         log: Arc<CommitLogSegments>,
         file: RaftCompactionPointFile,
         end: u64,
     ) -> Result<Self, StoreError> {
         let last_compacted = file.last_compacted;
-        let mut inner = RaftFramePositionIndexState {
+        let mut inner = FrameIndexState {
             last_compacted,
             first_entry_phy_offset: log.min_offset(),
             last_entry: last_compacted,
-            ..RaftFramePositionIndexState::default()
+            segments: list_segment_tables(&log, end)?,
+            recent_headers: VecDeque::new(),
         };
-        let bases: Vec<u64> = log
-            .all()
-            .iter()
-            .map(|s| s.base_offset)
-            .filter(|base| *base < end)
-            .collect();
-        for &base_offset in &bases {
-            let first = frame_at(&log, base_offset)?.ok_or_else(|| {
-                StoreError::Damaged(format!(
-                    "log file {} does not start with a Raft entry",
-                    log.dir().join(file_name(base_offset)).display()
-                ))
-            })?;
-            inner.segments.push_back(RaftFramePositionsInSegment {
-                base_offset,
-                first_entry: RaftEntryId {
-                    index: first.index,
-                    term: first.term,
-                },
-                relative_frame_offsets: None,
-                saved_frame_count: 0,
-                frame_count: 0,
-            });
-        }
-        for i in 1..inner.segments.len() {
-            let before = inner.segments[i - 1].first_entry.index;
-            let after = inner.segments[i].first_entry.index;
-            if after <= before {
-                return Err(StoreError::Damaged(format!(
-                    "log file {} starts with entry {after}, but the previous file starts with {before}",
-                    file_name(inner.segments[i].base_offset)
-                )));
-            }
-            inner.segments[i - 1].frame_count = (after - before) as usize;
-        }
         if let Some(first) = inner.segments.front()
             && first.first_entry.index != last_compacted.index + 1
         {
@@ -296,28 +288,28 @@ impl RaftFramePositionIndex {
                 first.first_entry.index, last_compacted.index
             )));
         }
+
+        // Only the last segment's table is loaded now. It gives the last entry.
         if let Some(segment) = inner.segments.back_mut() {
-            let (offsets, saved) = load(
+            let (offsets, saved_count) = load_table(
                 &log,
                 segment.base_offset,
                 segment.first_entry.index,
                 Some(end),
             )?;
-            let last_at = segment.base_offset + u64::from(offsets.last().copied().unwrap_or(0));
-            let last = frame_at(&log, last_at)?
-                .filter(|f| {
-                    f.end() == end
-                        || (f.end() < end && end == segment.base_offset + log.segment_size())
-                })
+            let last_position =
+                segment.base_offset + u64::from(offsets.last().copied().unwrap_or(0));
+            let is_segment_full = end == segment.base_offset + log.segment_size();
+            let last_frame = frame_at(&log, last_position)?
+                .filter(|f| f.end() == end || (f.end() < end && is_segment_full))
                 .ok_or_else(|| StoreError::Damaged(format!("no entry ends at {end}")))?;
-            inner.last_entry = RaftEntryId {
-                index: last.index,
-                term: last.term,
-            };
+
+            inner.last_entry = last_frame.entry_id();
             segment.frame_count = offsets.len();
-            segment.saved_frame_count = saved;
+            segment.saved_frame_count = saved_count;
             segment.relative_frame_offsets = Some(offsets);
         }
+
         Ok(Self {
             commit_log: log,
             compaction_point_file: Mutex::new(file),
@@ -342,17 +334,15 @@ impl RaftFramePositionIndex {
     pub(crate) fn push(&self, frame: RaftFrameHeader) {
         let mut inner = self.inner.lock();
         debug_assert_eq!(frame.index, inner.last_entry.index + 1);
-        let id = RaftEntryId {
-            index: frame.index,
-            term: frame.term,
-        };
+        let id = frame.entry_id();
+
         let base_offset = frame.phy_offset - frame.phy_offset % self.commit_log.segment_size();
         if inner
             .segments
             .back()
             .is_none_or(|s| s.base_offset != base_offset)
         {
-            inner.segments.push_back(RaftFramePositionsInSegment {
+            inner.segments.push_back(SegmentFrameTable {
                 base_offset,
                 first_entry: id,
                 relative_frame_offsets: Some(Vec::new()),
@@ -367,6 +357,7 @@ impl RaftFramePositionIndex {
                 .get_or_insert_default()
                 .push((frame.phy_offset - base_offset) as u32);
         }
+
         inner.last_entry = id;
         if inner.recent_headers.len() == RECENT_FRAMES {
             inner.recent_headers.pop_front();
@@ -382,6 +373,7 @@ impl RaftFramePositionIndex {
     ) -> Result<(), StoreError> {
         let _files = self.compaction_point_file.lock();
         let mut inner = self.inner.lock();
+
         while inner
             .recent_headers
             .back()
@@ -394,68 +386,75 @@ impl RaftFramePositionIndex {
             .back()
             .is_some_and(|s| s.base_offset >= position)
         {
-            if let Some(gone) = inner.segments.pop_back() {
-                remove(&self.sidecar(gone.base_offset))?;
+            if let Some(removed) = inner.segments.pop_back() {
+                remove(&self.sidecar(removed.base_offset))?;
             }
         }
+
+        // The segment that is now the last one may have frames past `position`.
         if let Some(last) = inner.segments.len().checked_sub(1) {
-            self.loaded(&mut inner, last, Some(position))?;
+            self.ensure_loaded(&mut inner, last, Some(position))?;
             let segment = &mut inner.segments[last];
             let base = segment.base_offset;
             if let Some(offsets) = &mut segment.relative_frame_offsets {
-                let keep = offsets.partition_point(|o| base + u64::from(*o) < position);
-                offsets.truncate(keep);
-                segment.frame_count = keep;
-                if segment.saved_frame_count > keep {
+                let kept_count = offsets.partition_point(|o| base + u64::from(*o) < position);
+                offsets.truncate(kept_count);
+                segment.frame_count = kept_count;
+                if segment.saved_frame_count > kept_count {
                     segment.saved_frame_count = 0;
                     remove(&self.sidecar(base))?;
                 }
             }
         }
+
         inner.last_entry = match inner.segments.back() {
             None => inner.last_compacted,
             Some(segment) => {
-                let at = segment
+                let last_position = segment
                     .relative_frame_offsets
                     .as_ref()
                     .and_then(|o| o.last())
                     .map_or(segment.base_offset, |o| segment.base_offset + u64::from(*o));
                 let frame = match inner.recent_headers.back() {
-                    Some(recent) if recent.phy_offset == at => *recent,
-                    _ => read(at)?.ok_or_else(|| {
-                        StoreError::Damaged(format!("no entry starts at {at} of the log"))
+                    Some(recent) if recent.phy_offset == last_position => *recent,
+                    _ => read(last_position)?.ok_or_else(|| {
+                        StoreError::Damaged(format!(
+                            "no entry starts at {last_position} of the log"
+                        ))
                     })?,
                 };
-                RaftEntryId {
-                    index: frame.index,
-                    term: frame.term,
-                }
+                frame.entry_id()
             }
         };
         Ok(())
     }
 
-    /// Saves that the log continues after `entry`, at `position`, and empties the table. Call it
-    /// before the log is cut, so that no reader misses an entry that does not count as compacted.
+    /// Saves that the log continues after `entry`, at `position`, and empties the index. Call it
+    /// before the log is truncated, so that readers never find an entry missing that is not marked
+    /// as compacted.
     pub(crate) fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         let mut files = self.compaction_point_file.lock();
         files.save(entry, position)?;
+
         let mut inner = self.inner.lock();
         for segment in std::mem::take(&mut inner.segments) {
             remove(&self.sidecar(segment.base_offset))?;
         }
         inner.recent_headers.clear();
-        (inner.last_compacted, inner.first_entry_phy_offset) = (entry, position);
+        inner.last_compacted = entry;
+        inner.first_entry_phy_offset = position;
         inner.last_entry = entry;
         Ok(())
     }
 
-    /// Returns the position of an entry, or the frame itself if it is one of the newest.
-    fn locate(&self, index: u64) -> Result<Option<Result<RaftFrameHeader, u64>>, StoreError> {
+    /// Returns the position of an entry, or its header if it is one of the newest. Returns `None`
+    /// if the entry is not in the log.
+    fn locate(&self, index: u64) -> Result<Option<FrameLocation>, StoreError> {
         let mut inner = self.inner.lock();
         if index <= inner.last_compacted.index || index > inner.last_entry.index {
             return Ok(None);
         }
+
         if let Some(first) = inner.recent_headers.front()
             && index >= first.index
         {
@@ -463,22 +462,24 @@ impl RaftFramePositionIndex {
                 .recent_headers
                 .get((index - first.index) as usize)
                 .copied()
-                .map(Ok));
+                .map(FrameLocation::Cached));
         }
-        let at = inner
+
+        let next_segment_index = inner
             .segments
             .partition_point(|s| s.first_entry.index <= index);
-        let Some(at) = at.checked_sub(1) else {
+        let Some(segment_index) = next_segment_index.checked_sub(1) else {
             return Ok(None);
         };
-        self.loaded(&mut inner, at, None)?;
-        let segment = &inner.segments[at];
+        self.ensure_loaded(&mut inner, segment_index, None)?;
+
+        let segment = &inner.segments[segment_index];
         let nth = (index - segment.first_entry.index) as usize;
         Ok(segment
             .relative_frame_offsets
             .as_ref()
             .and_then(|o| o.get(nth))
-            .map(|o| Err(segment.base_offset + u64::from(*o))))
+            .map(|o| FrameLocation::At(segment.base_offset + u64::from(*o))))
     }
 
     /// Returns the frame of an entry. `read` returns the header at a position.
@@ -490,15 +491,17 @@ impl RaftFramePositionIndex {
         for _ in 0..2 {
             let position = match self.locate(index)? {
                 None => return Ok(None),
-                Some(Ok(frame)) => return Ok(Some(frame)),
-                Some(Err(position)) => position,
+                Some(FrameLocation::Cached(frame)) => return Ok(Some(frame)),
+                Some(FrameLocation::At(position)) => position,
             };
             if let Some(frame) = read(position)?.filter(|f| f.index == index) {
                 return Ok(Some(frame));
             }
+
             // The table of this segment was damaged. Rebuild it from the log.
             self.remove_sidecars()?;
         }
+
         Err(StoreError::Damaged(format!(
             "entry {index} is not at its position in the log"
         )))
@@ -519,72 +522,85 @@ impl RaftFramePositionIndex {
             if index == inner.last_entry.index {
                 return Ok(Some(inner.last_entry.term));
             }
-            let at = inner
+
+            // Terms never decrease, so equal terms at both ends of a segment apply to all its
+            // entries.
+            let next_segment_index = inner
                 .segments
                 .partition_point(|s| s.first_entry.index <= index);
-            if let Some(segment) = at.checked_sub(1).and_then(|at| inner.segments.get(at)) {
+            if let Some(segment) = next_segment_index
+                .checked_sub(1)
+                .and_then(|i| inner.segments.get(i))
+            {
                 let next = inner
                     .segments
-                    .get(at)
+                    .get(next_segment_index)
                     .map_or(inner.last_entry, |s| s.first_entry);
                 if next.term == segment.first_entry.term && index <= next.index {
                     return Ok(Some(next.term));
                 }
             }
         }
+
         Ok(self.frame(index, read)?.map(|f| f.term))
     }
 
-    /// Saves that the oldest segment is about to be deleted. Returns false if it must stay because
-    /// no other segment follows.
+    /// Records in the file `compacted` that the oldest segment is about to be deleted. Returns
+    /// false if the segment must stay because no other segment follows.
     pub(crate) fn compact(
         &self,
         read: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
     ) -> Result<bool, StoreError> {
         // First entry and start position of the second segment.
-        let second = || {
+        let second_segment = || {
             let inner = self.inner.lock();
             let first = inner.segments.front()?;
             let next = inner.segments.get(1)?;
             (first.base_offset == self.commit_log.min_offset())
                 .then_some((next.first_entry, next.base_offset))
         };
-        let Some((next, base)) = second() else {
+
+        let Some((next, base)) = second_segment() else {
             return Ok(false);
         };
         let Some(term) = self.term(next.index - 1, read)? else {
             return Ok(false);
         };
-        let entry = RaftEntryId {
+        let last_compacted_entry = RaftEntryId {
             index: next.index - 1,
             term,
         };
+
         let mut files = self.compaction_point_file.lock();
-        if second() != Some((next, base)) {
-            // The log was cut or replaced meanwhile.
+        if second_segment() != Some((next, base)) {
+            // The log was truncated or replaced in the meantime.
             return Ok(false);
         }
-        files.save(entry, base)?;
+        files.save(last_compacted_entry, base)?;
+
         let mut inner = self.inner.lock();
-        (inner.last_compacted, inner.first_entry_phy_offset) = (entry, base);
-        if let Some(gone) = inner.segments.pop_front() {
-            remove(&self.sidecar(gone.base_offset))?;
+        inner.last_compacted = last_compacted_entry;
+        inner.first_entry_phy_offset = base;
+        if let Some(removed) = inner.segments.pop_front() {
+            remove(&self.sidecar(removed.base_offset))?;
         }
         while inner
             .recent_headers
             .front()
-            .is_some_and(|f| f.index <= entry.index)
+            .is_some_and(|f| f.index <= last_compacted_entry.index)
         {
             inner.recent_headers.pop_front();
         }
         Ok(true)
     }
 
-    /// Saves new entries of the tables. They are not synced, because they can be rebuilt from the
-    /// log.
+    /// Appends the new frame offsets of the tables to their sidecar files. The files are not
+    /// synced, because they can be rebuilt from the log.
     pub(crate) fn save(&self) -> Result<(), StoreError> {
         let _files = self.compaction_point_file.lock();
-        let mut work = Vec::new();
+
+        // Copy the unsaved offsets under the lock of the tables, and write them without it.
+        let mut pending_writes = Vec::new();
         {
             let inner = self.inner.lock();
             for segment in &inner.segments {
@@ -595,7 +611,7 @@ impl RaftFramePositionIndex {
                         .iter()
                         .flat_map(|o| o.to_be_bytes())
                         .collect();
-                    work.push((
+                    pending_writes.push((
                         segment.base_offset,
                         segment.saved_frame_count,
                         offsets.len(),
@@ -604,66 +620,78 @@ impl RaftFramePositionIndex {
                 }
             }
         }
-        for (base, from, to, bytes) in work {
+
+        for (base, saved_count, total_count, bytes) in pending_writes {
             let path = self.sidecar(base);
             let write = || {
                 let file = OpenOptions::new()
                     .write(true)
                     .create(true)
-                    .truncate(from == 0)
+                    .truncate(saved_count == 0)
                     .open(&path)?;
-                file.write_all_at(&bytes, 4 * from as u64)
+                file.write_all_at(&bytes, 4 * saved_count as u64)
             };
             write().map_err(|e| StoreError::io("write", &path, e))?;
+
             let mut inner = self.inner.lock();
             if let Some(segment) = inner.segments.iter_mut().find(|s| s.base_offset == base) {
-                segment.saved_frame_count = to;
+                segment.saved_frame_count = total_count;
             }
         }
+
+        self.unload_saved_tables();
+        Ok(())
+    }
+
+    /// Drops completely saved tables from memory, oldest first, until only [`LOADED_SEGMENTS`]
+    /// remain besides that of the last segment.
+    fn unload_saved_tables(&self) {
         let mut inner = self.inner.lock();
         let last = inner.segments.len().saturating_sub(1);
-        let mut loaded = inner
+        let mut loaded_count = inner
             .segments
             .iter()
             .filter(|s| s.relative_frame_offsets.is_some())
             .count();
+
         for segment in inner.segments.range_mut(..last) {
-            if loaded <= LOADED_SEGMENTS + 1 {
+            if loaded_count <= LOADED_SEGMENTS + 1 {
                 break;
             }
-            let saved = segment
+            let is_saved = segment
                 .relative_frame_offsets
                 .as_ref()
                 .is_some_and(|o| o.len() == segment.saved_frame_count);
-            if saved {
+            if is_saved {
                 segment.relative_frame_offsets = None;
-                loaded -= 1;
+                loaded_count -= 1;
             }
         }
-        Ok(())
     }
 
-    fn loaded(
+    /// Loads the table of a segment, unless it is in memory. Frames past `end` are left out.
+    fn ensure_loaded(
         &self,
-        inner: &mut RaftFramePositionIndexState,
-        at: usize,
+        inner: &mut FrameIndexState,
+        segment_index: usize,
         end: Option<u64>,
     ) -> Result<(), StoreError> {
-        let segment = &mut inner.segments[at];
+        let segment = &mut inner.segments[segment_index];
         if segment.relative_frame_offsets.is_none() {
-            let (offsets, saved) = load(
+            let (offsets, saved_count) = load_table(
                 &self.commit_log,
                 segment.base_offset,
                 segment.first_entry.index,
                 end,
             )?;
-            segment.saved_frame_count = saved;
+            segment.saved_frame_count = saved_count;
             segment.frame_count = offsets.len();
             segment.relative_frame_offsets = Some(offsets);
         }
         Ok(())
     }
 
+    /// Discards the tables of all segments but the last, so that they are rebuilt from the log.
     fn remove_sidecars(&self) -> Result<(), StoreError> {
         let _files = self.compaction_point_file.lock();
         let mut inner = self.inner.lock();
@@ -684,6 +712,50 @@ impl RaftFramePositionIndex {
     fn sidecar(&self, base: u64) -> PathBuf {
         self.commit_log.dir().join(sidecar_name(base))
     }
+}
+
+/// Returns a table that is not loaded yet for each segment that starts before `end`. Fails unless
+/// the segments start with entries whose indices increase.
+fn list_segment_tables(
+    log: &CommitLogSegments,
+    end: u64,
+) -> Result<VecDeque<SegmentFrameTable>, StoreError> {
+    let bases: Vec<u64> = log
+        .all()
+        .iter()
+        .map(|s| s.base_offset)
+        .filter(|base| *base < end)
+        .collect();
+
+    let mut tables = VecDeque::new();
+    for base_offset in bases {
+        let first_frame = frame_at(log, base_offset)?.ok_or_else(|| {
+            StoreError::Damaged(format!(
+                "log file {} does not start with a Raft entry",
+                log.dir().join(file_name(base_offset)).display()
+            ))
+        })?;
+        tables.push_back(SegmentFrameTable {
+            base_offset,
+            first_entry: first_frame.entry_id(),
+            relative_frame_offsets: None,
+            saved_frame_count: 0,
+            frame_count: 0,
+        });
+    }
+
+    for i in 1..tables.len() {
+        let previous_index = tables[i - 1].first_entry.index;
+        let index = tables[i].first_entry.index;
+        if index <= previous_index {
+            return Err(StoreError::Damaged(format!(
+                "log file {} starts with entry {index}, but the previous file starts with {previous_index}",
+                file_name(tables[i].base_offset)
+            )));
+        }
+        tables[i - 1].frame_count = (index - previous_index) as usize;
+    }
+    Ok(tables)
 }
 
 fn sidecar_name(base: u64) -> String {
@@ -709,15 +781,68 @@ pub(crate) fn frame_at(
     Ok(RaftFrameHeader::parse(&header[..n]).filter(|f| f.phy_offset == position))
 }
 
-/// Loads the table of one segment. It uses the saved file as far as the file is valid, and the log
-/// for the rest. Also returns how many entries came from the file.
-fn load(
+/// Loads the table of one segment. It uses the sidecar file as far as that is valid, and the log
+/// for the rest. Also returns how many offsets came from the file.
+fn load_table(
     log: &CommitLogSegments,
     base: u64,
     first_index: u64,
     end: Option<u64>,
 ) -> Result<(Vec<u32>, usize), StoreError> {
     let limit = end.unwrap_or(u64::MAX).min(base + log.segment_size());
+    let mut offsets = read_sidecar(log, base);
+    offsets.truncate(offsets.partition_point(|o| base + u64::from(*o) < limit));
+
+    // Trust the saved offsets only if the last one leads to the expected entry.
+    let mut position = base;
+    if let Some(last) = offsets.last() {
+        let frame = frame_at(log, base + u64::from(*last))?
+            .filter(|f| f.index == first_index + offsets.len() as u64 - 1 && f.end() <= limit);
+        match frame {
+            Some(frame) => position = frame.end(),
+            None => offsets.clear(),
+        }
+    }
+    let saved_count = offsets.len();
+
+    // Find the remaining frames by following their headers through the log.
+    let mut buffer = Vec::new();
+    let mut buffered = 0..0u64;
+    while position + FRAME_HEADER as u64 <= limit {
+        let header_end = position + FRAME_HEADER as u64;
+        if position < buffered.start || header_end > buffered.end {
+            buffer.resize(WALK_BUFFER, 0);
+            let n = log
+                .read(position, &mut buffer)
+                .map_err(|e| StoreError::io("read", log.dir(), e))?;
+            buffered = position..position + n as u64;
+        }
+        if header_end > buffered.end {
+            break;
+        }
+
+        let start = (position - buffered.start) as usize;
+        let expected_index = first_index + offsets.len() as u64;
+        match buffer
+            .get(start..start + FRAME_HEADER)
+            .and_then(RaftFrameHeader::parse)
+        {
+            Some(f)
+                if f.phy_offset == position && f.index == expected_index && f.end() <= limit =>
+            {
+                offsets.push((position - base) as u32);
+                position = f.end();
+            }
+            _ => break,
+        }
+    }
+
+    Ok((offsets, saved_count))
+}
+
+/// Reads the frame offsets in the sidecar file of a segment. Returns none if the file cannot be
+/// read, or if its offsets do not increase from zero.
+fn read_sidecar(log: &CommitLogSegments, base: u64) -> Vec<u32> {
     let path = log.dir().join(sidecar_name(base));
     let bytes = fs::read(&path).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
@@ -725,58 +850,22 @@ fn load(
         }
         Vec::new()
     });
+
     let mut offsets: Vec<u32> = bytes
         .chunks_exact(4)
         .map(|b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]))
         .collect();
-    let rising = offsets.first().is_none_or(|o| *o == 0) && offsets.windows(2).all(|w| w[0] < w[1]);
-    if !rising {
+    let is_increasing =
+        offsets.first().is_none_or(|o| *o == 0) && offsets.windows(2).all(|w| w[0] < w[1]);
+    if !is_increasing {
         offsets.clear();
     }
-    offsets.truncate(offsets.partition_point(|o| base + u64::from(*o) < limit));
-    let mut at = base;
-    if let Some(last) = offsets.last() {
-        let frame = frame_at(log, base + u64::from(*last))?
-            .filter(|f| f.index == first_index + offsets.len() as u64 - 1 && f.end() <= limit);
-        match frame {
-            Some(frame) => at = frame.end(),
-            None => offsets.clear(),
-        }
-    }
-    let saved = offsets.len();
-    let mut buffer = Vec::new();
-    let mut held = 0..0u64;
-    while at + FRAME_HEADER as u64 <= limit {
-        if at < held.start || at + FRAME_HEADER as u64 > held.end {
-            buffer.resize(WALK_BUFFER, 0);
-            let n = log
-                .read(at, &mut buffer)
-                .map_err(|e| StoreError::io("read", log.dir(), e))?;
-            held = at..at + n as u64;
-        }
-        let begin = (at - held.start) as usize;
-        let end = begin + FRAME_HEADER;
-        let Some(bytes) = buffer
-            .get(begin..end)
-            .filter(|_| at + FRAME_HEADER as u64 <= held.end)
-        else {
-            break;
-        };
-        let expected = first_index + offsets.len() as u64;
-        match RaftFrameHeader::parse(bytes) {
-            Some(f) if f.phy_offset == at && f.index == expected && f.end() <= limit => {
-                offsets.push((at - base) as u32);
-                at = f.end();
-            }
-            _ => break,
-        }
-    }
-    Ok((offsets, saved))
+    offsets
 }
 
 /// Name of the file that says which entries were deleted.
 pub(crate) const COMPACTED_FILE: &str = "compacted";
-/// Size of its content: index, term, position.
+/// Size of the content of [`COMPACTED_FILE`]: index, term and position.
 const COMPACTED: usize = 24;
 
 fn encode_compacted(entry: RaftEntryId, position: u64) -> Vec<u8> {
@@ -784,7 +873,7 @@ fn encode_compacted(entry: RaftEntryId, position: u64) -> Vec<u8> {
     fields.into_iter().flat_map(u64::to_be_bytes).collect()
 }
 
-/// Writes the file for a log that no broker uses.
+/// Writes the file `compacted` for a log that no broker is using.
 pub(crate) fn write_compacted_mark(
     dir: &Path,
     entry: RaftEntryId,
@@ -802,7 +891,7 @@ pub(crate) struct RaftCompactionPointFile {
     file: DoubleBufferedFile,
     /// The last deleted entry.
     last_compacted: RaftEntryId,
-    /// Start position of the entry after it.
+    /// Start position of the entry after [`Self::last_compacted`].
     first_retained_phy_offset: u64,
 }
 
@@ -816,6 +905,7 @@ impl RaftCompactionPointFile {
             Err(e) => return Err(StoreError::io("read", path, e)),
         }
         .ok_or_else(|| StoreError::Damaged(format!("{} is damaged", path.display())))?;
+
         let mut compacted = Self {
             file: DoubleBufferedFile::new(path.clone()),
             path,
@@ -841,7 +931,8 @@ impl RaftCompactionPointFile {
         self.file
             .save(&encode_compacted(entry, position))
             .map_err(|e| StoreError::io("write", &self.path, e))?;
-        (self.last_compacted, self.first_retained_phy_offset) = (entry, position);
+        self.last_compacted = entry;
+        self.first_retained_phy_offset = position;
         Ok(())
     }
 }

@@ -24,7 +24,7 @@ pub(crate) const MAGIC_V1: i32 = -626_843_481;
 pub(crate) const MAGIC_V2: i32 = -626_843_477;
 /// Magic of the blank record, which fills the rest of a file if the next record does not fit.
 pub(crate) const BLANK_MAGIC: i32 = -875_286_124;
-/// This much space must remain after each record, for a blank record.
+/// This much space must remain in the file after each record, so that a blank record fits.
 pub(crate) const END_FILE_MIN_BLANK: u64 = 8;
 
 pub(crate) const BORN_HOST_V6: i32 = 0x10;
@@ -96,7 +96,7 @@ pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
     head
 }
 
-/// Identifies what starts here by the first 8 bytes.
+/// Identifies what starts at `bytes` from their first 8 bytes.
 pub(crate) fn peek(bytes: &[u8]) -> CommitLogRecordKindAndSize {
     let (Some(size), Some(magic)) = (i32_at(bytes, 0), i32_at(bytes, 4)) else {
         return CommitLogRecordKindAndSize::Nothing;
@@ -128,11 +128,12 @@ impl CommitLogRecordLayout {
     fn of(bytes: &[u8]) -> Option<Self> {
         let sys_flag = i32_at(bytes, SYS_FLAG_AT)?;
         let store_timestamp_pos = store_time_at(sys_flag);
-        let store_host = if sys_flag & STORE_HOST_V6 != 0 { 20 } else { 8 };
-        let body_len_at = store_timestamp_pos + 8 + store_host + 12;
+        let store_host_len = if sys_flag & STORE_HOST_V6 != 0 { 20 } else { 8 };
+        let body_len_at = store_timestamp_pos + 8 + store_host_len + 12;
         let body_len = usize::try_from(i32_at(bytes, body_len_at)?).ok()?;
         let body_at = body_len_at + 4;
         let topic_len_at = body_at.checked_add(body_len)?;
+
         let (topic_at, topic_len) = if i32_at(bytes, 4)? == MAGIC_V2 {
             let len = bytes.get(topic_len_at..topic_len_at + 2)?;
             (
@@ -142,6 +143,7 @@ impl CommitLogRecordLayout {
         } else {
             (topic_len_at + 1, usize::from(*bytes.get(topic_len_at)?))
         };
+
         let properties_pos = topic_at + topic_len + 2;
         let len = bytes.get(properties_pos - 2..properties_pos)?;
         let properties_len = usize::from(u16::from_be_bytes([len[0], len[1]]));
@@ -159,8 +161,8 @@ impl CommitLogRecordLayout {
     }
 }
 
-/// Whether `bytes` are exactly one valid record for this position. Checks the same as
-/// [`Record::parse`] with its CRC check, but is faster.
+/// Whether `bytes` are exactly one valid record for this position. Performs the same checks as
+/// [`StoredRecord::parse`] with its CRC check, but is faster.
 pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
     let is_text = |bytes: &[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
     peek(bytes) == CommitLogRecordKindAndSize::Record { size: bytes.len() }
@@ -170,7 +172,7 @@ pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
         })
 }
 
-/// The properties of the one record that stands here.
+/// The properties of a record. `bytes` must be exactly that record.
 pub(crate) fn properties(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(CommitLogRecordLayout::of(bytes)?.properties_pos..)
 }
@@ -202,6 +204,7 @@ impl<'a> StoredRecord<'a> {
         if check_crc && !layout.is_body_valid(bytes) {
             return None;
         }
+
         Some(Self {
             size,
             queue_id: i32_at(bytes, 12)?,
@@ -215,7 +218,8 @@ impl<'a> StoredRecord<'a> {
         })
     }
 
-    /// Whether topic and properties end with a zero, which text does not.
+    /// Whether the text at the end of the record (the properties, or else the topic) ends with a
+    /// zero byte. Valid text never does, so this suggests a torn write.
     pub(crate) fn ends_with_zero(&self) -> bool {
         self.properties.last().or(self.topic.as_bytes().last()) == Some(&0)
     }
@@ -224,7 +228,7 @@ impl<'a> StoredRecord<'a> {
         property(self.properties, name)
     }
 
-    /// Its offset in this queue; `None` if the queue does not contain it.
+    /// The record's offset in the given queue, or `None` if the queue does not contain the record.
     pub(crate) fn offset_in(&self, topic: &str, queue_id: i32) -> Option<i64> {
         if self.topic == topic && self.queue_id == queue_id {
             return enters_queue(self.sys_flag).then_some(self.queue_offset);
@@ -242,18 +246,20 @@ impl<'a> StoredRecord<'a> {
     /// The hash of the tags, or the due time of a delayed message (upstream
     /// `CommitLog.checkMessageAndReturnSize`).
     pub(crate) fn tags_code(&self, delay_levels_ms: &[i64]) -> i64 {
-        let tags = self
+        let tags_hash = self
             .property("TAGS")
-            .map_or(0, |tags| i64::from(java_hash(0, &tags)));
+            .map_or(0, |tags_hash| i64::from(java_hash(0, &tags_hash)));
+
         if self.topic != SCHEDULE_TOPIC {
-            return tags;
+            return tags_hash;
         }
         let Some(level) = self.property("DELAY").and_then(|v| v.parse::<i64>().ok()) else {
-            return tags;
+            return tags_hash;
         };
         if level <= 0 {
-            return tags;
+            return tags_hash;
         }
+
         let index = usize::try_from(level - 1)
             .unwrap_or(usize::MAX)
             .min(delay_levels_ms.len().saturating_sub(1));
@@ -287,7 +293,8 @@ pub(crate) fn store_timestamp(head: &[u8]) -> Option<i64> {
     };
     i64_at(head, store_time_at(i32_at(head, SYS_FLAG_AT)?))
 }
-/// Number of bytes that `store_timestamp` needs.
+
+/// Number of bytes that [`store_timestamp`] needs.
 pub(crate) const STORE_TIMESTAMP_HEAD: usize = 76;
 
 /// Java's `String.hashCode`, continued from `seed`.

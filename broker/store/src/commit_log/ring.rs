@@ -2,9 +2,9 @@
 //! disk yet, and the newest messages for consumers.
 //!
 //! The ring consists of chunks of fixed size. The thread that holds the append lock copies bytes
-//! behind the published length of a chunk and then raises this length. Readers use only bytes below
+//! past the published length of a chunk and then raises this length. Readers use only bytes below
 //! it, so no byte is read and written at the same time. A chunk leaves the ring only after it is
-//! written to disk. Readers keep their chunks by `Arc`.
+//! written to disk. Readers keep their chunks alive through an `Arc`.
 
 use std::collections::VecDeque;
 
@@ -13,14 +13,14 @@ use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, UnsafeSharedBuf
 
 pub(crate) struct CommitLogTailCacheChunk {
     base_offset: u64,
-    /// First position in this chunk. It differs from `base_offset` if the log started or was cut
-    /// inside the chunk.
+    /// First position in this chunk. It differs from [`Self::base_offset`] if the log started or
+    /// was truncated inside the chunk.
     first_valid_offset: u64,
-    /// Bytes below `readable_len` never change. Only the thread that holds the append lock writes
-    /// the others. It raises `readable_len` with Release after copying, and readers load it with
-    /// Acquire.
+    /// The content of the chunk. Bytes below [`Self::readable_len`] never change. Only the thread
+    /// that holds the append lock writes the others. It raises [`Self::readable_len`] with Release
+    /// after copying, and readers load it with Acquire.
     bytes: UnsafeSharedBuffer,
-    /// Number of bytes from `base_offset` that may be read.
+    /// Number of bytes from [`Self::base_offset`] that may be read.
     readable_len: AtomicUsize,
 }
 
@@ -39,7 +39,8 @@ impl CommitLogTailCacheChunk {
         self.base_offset + CHUNK as u64
     }
 
-    /// Returns the published bytes of `from..to`, which may be fewer.
+    /// Returns the part of `from..to` that is published in this chunk, which may be shorter than
+    /// the range.
     pub(crate) fn slice(&self, from: u64, to: u64) -> &[u8] {
         let published = self.readable_len.load(Ordering::Acquire);
         let to = to.min(self.base_offset + published as u64);
@@ -114,37 +115,33 @@ impl CommitLogTailCache {
         {
             chunks.pop_back();
         }
-        match chunks
+
+        let last_chunk = chunks
             .pop_back()
-            .filter(|chunk| chunk.first_valid_offset < position)
-        {
-            Some(last) => {
-                let chunk = if position < last.end() {
-                    let shorter = CommitLogTailCacheChunk::new(
-                        last.base_offset,
-                        last.first_valid_offset,
-                        None,
-                    );
-                    shorter.push(last.slice(last.first_valid_offset, position));
-                    Arc::new(shorter)
-                } else {
-                    last
-                };
-                chunks.push_back(chunk.clone());
-                CommitLogTailCacheWriter {
-                    chunk,
-                    next_phy_offset: position,
-                }
-            }
-            None => {
-                drop(chunks);
-                self.reset(position)
-            }
+            .filter(|chunk| chunk.first_valid_offset < position);
+        let Some(last) = last_chunk else {
+            drop(chunks);
+            return self.reset(position);
+        };
+
+        // Published bytes must not change, so a chunk is shortened by copying it.
+        let chunk = if position < last.end() {
+            let shorter =
+                CommitLogTailCacheChunk::new(last.base_offset, last.first_valid_offset, None);
+            shorter.push(last.slice(last.first_valid_offset, position));
+            Arc::new(shorter)
+        } else {
+            last
+        };
+        chunks.push_back(chunk.clone());
+        CommitLogTailCacheWriter {
+            chunk,
+            next_phy_offset: position,
         }
     }
 
-    /// Most bytes that can be waiting to be written. One chunk less than the ring has, because the
-    /// first and the last chunk may be partly used.
+    /// The maximum number of bytes that can wait to be written. It is one chunk less than the ring
+    /// has, because the first and the last chunk may be partly used.
     pub(crate) fn capacity(&self) -> u64 {
         ((self.max_chunks - 1) * CHUNK) as u64
     }
@@ -158,8 +155,8 @@ impl CommitLogTailCache {
         self.min_offset.load(Ordering::Acquire)
     }
 
-    /// Appends bytes. Call it only under the append lock, and only within `capacity` above the
-    /// written position.
+    /// Appends bytes. Call it only under the append lock, and only if the bytes end at most
+    /// [`Self::capacity`] past the position that is written to disk.
     pub(crate) fn push(&self, tail: &mut CommitLogTailCacheWriter, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if tail.next_phy_offset == tail.chunk.end() {
@@ -171,6 +168,8 @@ impl CommitLogTailCache {
         }
     }
 
+    /// Adds a chunk that starts at `base`. A full ring evicts its oldest chunk, and reuses that
+    /// chunk's buffer if no reader holds it.
     fn grow(&self, base: u64) -> Arc<CommitLogTailCacheChunk> {
         let mut chunks = self.chunks.write();
         let recycled = if chunks.len() >= self.max_chunks {
@@ -181,6 +180,7 @@ impl CommitLogTailCache {
         } else {
             None
         };
+
         let chunk = Arc::new(CommitLogTailCacheChunk::new(base, base, recycled));
         chunks.push_back(chunk.clone());
         if let Some(first) = chunks.front() {
@@ -220,16 +220,17 @@ impl CommitLogTailCacheReader<'_> {
     /// memory; some pieces may have been passed already.
     pub(crate) fn read(&mut self, mut from: u64, to: u64, mut take: impl FnMut(&[u8])) -> bool {
         while from < to {
-            if !self
+            let has_chunk = self
                 .chunk
                 .as_ref()
-                .is_some_and(|c| c.base_offset <= from && from < c.end())
-            {
+                .is_some_and(|c| c.base_offset <= from && from < c.end());
+            if !has_chunk {
                 self.chunk = self.ring.chunk_at(from);
             }
             let Some(chunk) = &self.chunk else {
                 return false;
             };
+
             let piece = chunk.slice(from, to);
             if piece.is_empty() {
                 return false;

@@ -38,7 +38,7 @@ fn what_is_cut_is_gone_and_what_stays_can_be_read_on() {
     assert_eq!(held.slice(start, start + 8), b"01234567", "as it was");
     ring.push(&mut tail, b"abcdef");
     assert_eq!(read(&ring, start, start + 10).unwrap(), b"0123abcdef");
-    // Cut at the border of a chunk, then everything.
+    // Truncate at a chunk boundary, and then to the very start.
     let mut tail = ring.truncate(CHUNK as u64);
     assert_eq!(read(&ring, start, start + 9), None);
     ring.push(&mut tail, b"xy");

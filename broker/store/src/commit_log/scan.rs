@@ -12,7 +12,7 @@ const SCAN_BUFFER: usize = 4 << 20;
 /// Calls `visit` for each valid record that starts in `from..to`, and returns the end of the last
 /// one. Damaged parts are skipped if the log is known to continue after them.
 ///
-/// In a Raft log, only records in complete frames count, and the frames must have consecutive
+/// In a Raft log, only records in complete frames are visited, and the frames must have consecutive
 /// indices. `from` may be inside a frame that is known to be complete.
 pub(crate) fn scan(
     log: &CommitLogSegments,
@@ -28,26 +28,31 @@ pub(crate) fn scan(
         filled_len: 0,
     };
     // The range of the frame that contains `position`.
-    let mut within = 0..0;
-    let mut before: Option<RaftFrameHeader> = None;
-    while let Some(segment) = log.at(position).filter(|_| position < to) {
+    let mut frame_range = 0..0;
+    let mut previous_frame: Option<RaftFrameHeader> = None;
+
+    while position < to
+        && let Some(segment) = log.at(position)
+    {
         if segment.is_missing {
             position = segment.end();
             continue;
         }
-        let rest = (segment.end() - position) as usize;
+        let remaining = (segment.end() - position) as usize;
         let Some(head) = window.get(position, 8)? else {
             break;
         };
+
         if begins_frame(head) {
-            let Some(frame) = window.frame(position, rest)? else {
+            let Some(frame) = window.frame(position, remaining)? else {
                 break;
             };
-            if before.is_some_and(|b| frame.index != b.index + 1 || frame.term < b.term) {
+            if previous_frame.is_some_and(|b| frame.index != b.index + 1 || frame.term < b.term) {
                 break;
             }
-            before = Some(frame);
-            within = position..frame.end();
+
+            previous_frame = Some(frame);
+            frame_range = position..frame.end();
             position = if frame.kind == RaftFrameHeader::RECORDS {
                 position + FRAME_HEADER as u64
             } else {
@@ -55,43 +60,45 @@ pub(crate) fn scan(
             };
             continue;
         }
-        match record::peek(head) {
-            CommitLogRecordKindAndSize::Blank { size } if size == rest => position += rest as u64,
-            CommitLogRecordKindAndSize::Record { size } if size <= rest => {
-                let bytes = window.get(position, size)?;
-                let record = bytes.and_then(|bytes| StoredRecord::parse(bytes, true));
-                let record = record.filter(|r| r.phy_offset == position);
-                let end = position + size as u64;
-                // A frame has a checksum of all its bytes.
-                let lacks_end = position >= within.end
-                    && record.as_ref().is_some_and(StoredRecord::ends_with_zero)
-                    && is_followed_by_nothing(log, end)?;
-                match (bytes, record.filter(|_| !lacks_end)) {
-                    (Some(bytes), Some(record)) => {
+
+        let valid_len = match record::peek(head) {
+            CommitLogRecordKindAndSize::Blank { size } if size == remaining => Some(size),
+            CommitLogRecordKindAndSize::Record { size } if size <= remaining => {
+                let is_in_frame = position < frame_range.end;
+                match window.record(position, size, is_in_frame)? {
+                    Some((record, bytes)) => {
                         visit(position, &record, bytes)?;
-                        position += size as u64;
+                        Some(size)
                     }
-                    _ => match next_after_corruption(log, position)? {
-                        Some(next) => position = next,
-                        None => break,
-                    },
+                    None => None,
                 }
             }
-            _ => match next_after_corruption(log, position)? {
+            _ => None,
+        };
+
+        match valid_len {
+            Some(len) => position += len as u64,
+            None => match next_after_corruption(log, position)? {
                 Some(next) => position = next,
                 None => break,
             },
         }
     }
+
     // In a Raft log, the result is never between the records of one frame.
-    let torn = within.start < position && position < within.end && position < to;
-    Ok(if torn { within.start } else { position })
+    let is_inside_frame =
+        frame_range.start < position && position < frame_range.end && position < to;
+    Ok(if is_inside_frame {
+        frame_range.start
+    } else {
+        position
+    })
 }
 
 /// Whether the log may have ended at or before `position`, and has only zeros there.
 ///
-/// A record's CRC covers only its body. So a record looks valid if a power cut took its last
-/// sector, or if a slave stopped before it had received the last bytes.
+/// A record's CRC covers only its body. So a record looks valid even if its last sector was lost in
+/// a power cut, or if a slave stopped before it had received the last bytes.
 fn is_followed_by_nothing(log: &CommitLogSegments, position: u64) -> Result<bool, StoreError> {
     let mut head = [0; END_FILE_MIN_BLANK as usize];
     log.read(position, &mut head)
@@ -99,31 +106,37 @@ fn is_followed_by_nothing(log: &CommitLogSegments, position: u64) -> Result<bool
     Ok(position > log.known_min_end() && head.iter().all(|byte| *byte == 0))
 }
 
-/// There is no valid record at `position`. Finds the next one if the log is known to continue.
+/// Finds the next valid record after the invalid data at `position`, if the log is known to
+/// continue.
 fn next_after_corruption(
     log: &CommitLogSegments,
     position: u64,
 ) -> Result<Option<u64>, StoreError> {
-    let reaches = log.known_min_end();
+    let known_end = log.known_min_end();
     let mut from = position + 1;
-    if from >= reaches {
+    if from >= known_end {
         return Ok(None);
     }
+
     let mut buffer = vec![0; SCAN_BUFFER];
-    while let Some(segment) = log.at(from).filter(|_| from < reaches) {
+    while from < known_end
+        && let Some(segment) = log.at(from)
+    {
         let n = log
             .read(from, &mut buffer)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
+
         let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
         for (i, head) in heads.enumerate() {
-            let at = from + i as u64;
+            let candidate = from + i as u64;
             if record::peek(head) != CommitLogRecordKindAndSize::Nothing
-                && is_valid_scan_start(log, at)?
+                && is_valid_scan_start(log, candidate)?
             {
-                tracing::error!(path = %segment.path.display(), from = position, to = at, "a part of the commit log is damaged, skipping its messages");
-                return Ok(Some(at));
+                tracing::error!(path = %segment.path.display(), from = position, to = candidate, "a part of the commit log is damaged, skipping its messages");
+                return Ok(Some(candidate));
             }
         }
+
         // A record may start at the end of this part, so the next part overlaps it.
         from = match from + n as u64 {
             end if end >= segment.end() => segment.end(),
@@ -156,21 +169,47 @@ impl CommitLogScanBuffer<'_> {
         Ok(bytes.filter(|b| frame.verify(b)).map(|_| frame))
     }
 
-    /// Returns `len` bytes at `position`, or `None` if the segment ends before.
+    /// Returns the record of `size` bytes at `position` with its bytes, unless it is damaged or
+    /// torn.
+    #[inline]
+    fn record(
+        &mut self,
+        position: u64,
+        size: usize,
+        is_in_frame: bool,
+    ) -> Result<Option<(StoredRecord<'_>, &[u8])>, StoreError> {
+        let log = self.log;
+        let Some(bytes) = self.get(position, size)? else {
+            return Ok(None);
+        };
+        let Some(record) = StoredRecord::parse(bytes, true).filter(|r| r.phy_offset == position)
+        else {
+            return Ok(None);
+        };
+
+        // A record in a frame cannot be torn, because the frame's checksum covers all its bytes.
+        let is_torn = !is_in_frame
+            && record.ends_with_zero()
+            && is_followed_by_nothing(log, position + size as u64)?;
+        Ok((!is_torn).then_some((record, bytes)))
+    }
+
+    /// Returns `len` bytes at `position`, or `None` if the segment ends before their end.
     fn get(&mut self, position: u64, len: usize) -> Result<Option<&[u8]>, StoreError> {
-        let held = self.base_offset <= position
+        let is_buffered = self.base_offset <= position
             && position + len as u64 <= self.base_offset + self.filled_len as u64;
-        if !held {
-            let wanted = len.max(SCAN_BUFFER.min(self.log.segment_size() as usize));
-            self.bytes.resize(wanted, 0);
+        if !is_buffered {
+            let read_len = len.max(SCAN_BUFFER.min(self.log.segment_size() as usize));
+            self.bytes.resize(read_len, 0);
             self.base_offset = position;
             self.filled_len = self
                 .log
                 .read(position, &mut self.bytes)
                 .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
         }
-        let at = (position - self.base_offset) as usize;
-        Ok(self.bytes[..self.filled_len].get(at..at + len))
+
+        let start = (position - self.base_offset) as usize;
+        Ok(self.bytes[..self.filled_len].get(start..start + len))
     }
 }
 
@@ -180,29 +219,32 @@ pub(crate) fn is_valid_scan_start(
     log: &CommitLogSegments,
     position: u64,
 ) -> Result<bool, StoreError> {
-    let io = |e| StoreError::io("read", log.dir(), e);
+    let read_error = |e| StoreError::io("read", log.dir(), e);
     let Some(segment) = log.at(position) else {
         return Ok(false);
     };
-    let rest = segment.end() - position;
+    let remaining = segment.end() - position;
+
     let mut buffer = vec![0; 8];
-    let n = log.read(position, &mut buffer).map_err(io)?;
+    let n = log.read(position, &mut buffer).map_err(read_error)?;
+
     if begins_frame(&buffer[..n]) {
-        let Some(frame) = frame_at(log, position)?.filter(|f| u64::from(f.frame_len) <= rest)
+        let Some(frame) = frame_at(log, position)?.filter(|f| u64::from(f.frame_len) <= remaining)
         else {
             return Ok(false);
         };
         buffer.resize(frame.frame_len as usize, 0);
-        let n = log.read(position, &mut buffer).map_err(io)?;
+        let n = log.read(position, &mut buffer).map_err(read_error)?;
         return Ok(frame.verify(&buffer[..n]));
     }
+
     match record::peek(&buffer[..n]) {
-        CommitLogRecordKindAndSize::Blank { size } if size as u64 == rest => {
+        CommitLogRecordKindAndSize::Blank { size } if size as u64 == remaining => {
             is_valid_scan_start(log, segment.end())
         }
-        CommitLogRecordKindAndSize::Record { size } if size as u64 <= rest => {
+        CommitLogRecordKindAndSize::Record { size } if size as u64 <= remaining => {
             buffer.resize(size, 0);
-            let n = log.read(position, &mut buffer).map_err(io)?;
+            let n = log.read(position, &mut buffer).map_err(read_error)?;
             Ok(n == size
                 && StoredRecord::parse(&buffer, true).is_some_and(|r| r.phy_offset == position))
         }

@@ -18,12 +18,13 @@ use crate::commit_log::record::blank;
 use crate::error::{StoreError, ThrottledReadErrorLogger};
 use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 
-/// The page cache stores a file in pages of this size, or in larger ones of up to `LARGEST_PIECE`,
-/// aligned to their size. A page can only be removed as a whole.
+/// The page cache stores a file in pages of this size, or in larger ones of up to
+/// [`LARGEST_PIECE`], aligned to their size. A page can only be evicted as a whole.
 const PAGE: u64 = 4096;
 const LARGEST_PIECE: u64 = 2 << 20;
 
-/// If more files in a row seem to be missing, a file with a wrong name is more likely.
+/// The maximum number of consecutive missing files. A larger gap is more likely caused by a file
+/// with a wrong name.
 const MAX_MISSING: u64 = 1024;
 
 pub(crate) struct CommitLogSegment {
@@ -64,19 +65,22 @@ pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(bases),
         Err(e) => return Err(e),
     };
+
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
-        if let Some(base) = name
+        let base = name
             .to_str()
             .filter(|n| n.len() == 20 && n.bytes().all(|b| b.is_ascii_digit()))
             // Positions are signed in upstream's format, so adding a length cannot overflow.
-            .and_then(|n| n.parse::<i64>().ok().map(i64::unsigned_abs))
+            .and_then(|n| n.parse::<i64>().ok().map(i64::unsigned_abs));
+        if let Some(base) = base
             && !entry.file_type()?.is_dir()
         {
             bases.push(base);
         }
     }
+
     bases.sort_unstable();
     Ok(bases)
 }
@@ -86,16 +90,16 @@ pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
 pub(crate) fn common_size(files: &[(u64, u64)]) -> Option<u64> {
     let lengths = files.iter().map(|(_, length)| *length);
     lengths.filter(|length| *length > 0).max_by_key(|size| {
-        let aligned = files.iter().filter(|(base, _)| base % size == 0).count();
-        let equal = files.iter().filter(|(_, length)| length == size).count();
+        let aligned_count = files.iter().filter(|(base, _)| base % size == 0).count();
+        let equal_count = files.iter().filter(|(_, length)| length == size).count();
         // If the lengths are equally frequent, prefer a round number.
-        (equal, size.is_multiple_of(1024), aligned, *size)
+        (equal_count, size.is_multiple_of(1024), aligned_count, *size)
     })
 }
 
 pub(crate) struct CommitLogSegments {
     dir: PathBuf,
-    /// Stays open, so that a sync of the log needs no free descriptor.
+    /// The log's directory. It stays open, so that syncing the log needs no free file descriptor.
     dir_handle: File,
     segment_size: u64,
     disk: Arc<dyn Disk>,
@@ -119,19 +123,8 @@ impl CommitLogSegments {
         disk: Arc<dyn Disk>,
     ) -> Result<Self, StoreError> {
         fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
-        let mut files = Vec::new();
-        for base in numbered_files(&dir).map_err(|e| StoreError::io("list", &dir, e))? {
-            let path = dir.join(file_name(base));
-            let length = fs::metadata(&path)
-                .map_err(|e| StoreError::io("look at", path, e))?
-                .len();
-            files.push((base, length));
-        }
-        // An empty last file was created just before a crash. It contains nothing.
-        while let Some((base, _)) = files.pop_if(|(_, length)| *length == 0) {
-            let path = dir.join(file_name(base));
-            fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
-        }
+        let mut files = list_files(&dir)?;
+
         let size = match files[..] {
             // A single file with an unusual length was truncated or never got its full length, so
             // use the configured size.
@@ -147,69 +140,27 @@ impl CommitLogSegments {
                 "the commit log keeps the file size it was created with"
             );
         }
+
         files.retain(|(base, _)| {
-            let belongs = base % size == 0;
-            if !belongs {
+            let is_aligned = base % size == 0;
+            if !is_aligned {
                 let path = dir.join(file_name(*base));
                 tracing::warn!(path = %path.display(), size, "ignoring a file that does not belong to the commit log: its name is not a multiple of the file size");
             }
-            belongs
+            is_aligned
         });
-        let mut list: Vec<Arc<CommitLogSegment>> = Vec::with_capacity(files.len());
-        for (i, &(base_offset, length)) in files.iter().enumerate() {
-            if length == 0 && i + 1 < files.len() {
-                // Treat an empty file in the middle as missing.
-                continue;
-            }
-            if let Some(last) = list.last()
-                && (base_offset - last.end()) / size > MAX_MISSING
-            {
-                return Err(StoreError::Damaged(format!(
-                    "more than {MAX_MISSING} files are missing between the commit log files {} and {}: move away the one that does not belong to this store",
-                    last.path.display(),
-                    file_name(base_offset)
-                )));
-            }
-            while let Some(expected) = list
-                .last()
-                .map(|last| last.end())
-                .filter(|e| *e < base_offset)
-            {
-                list.push(Arc::new(placeholder_segment(&dir, expected, size)?));
-            }
-            let path = dir.join(file_name(base_offset));
-            let file = OpenOptions::new()
-                .read(true)
-                .write(true)
-                .open(&path)
-                .map_err(|e| StoreError::io("open", &path, e))?;
-            if length > size {
-                tracing::warn!(path = %path.display(), length, size, "a commit log file is longer than the others, ignoring the rest of it");
-            }
-            // A truncated file in the middle is handled by `complete`.
-            if length < size && i + 1 == files.len() {
-                file.set_len(size)
-                    .map_err(|e| StoreError::io("extend", &path, e))?;
-            }
-            list.push(Arc::new(CommitLogSegment {
-                base_offset,
-                size,
-                path,
-                file: file.into(),
-                dir_entry_synced: AtomicBool::new(true),
-                is_missing: false,
-            }));
-        }
-        let min = list.first().map_or(0, |first| first.base_offset);
+
+        let segments = open_segments(&dir, &files, size)?;
+        let min_offset = segments.first().map_or(0, |first| first.base_offset);
         let dir_handle = File::open(&dir).map_err(|e| StoreError::io("open", &dir, e))?;
         Ok(Self {
             dir,
             dir_handle,
             segment_size: size,
             disk,
-            segments: RwLock::new(list),
+            segments: RwLock::new(segments),
             create_lock: Mutex::new(()),
-            min_offset: AtomicU64::new(min),
+            min_offset: AtomicU64::new(min_offset),
             known_end_offset: AtomicU64::new(0),
             is_read_ahead_enabled: AtomicBool::new(true),
             read_error_logger: ThrottledReadErrorLogger::default(),
@@ -242,26 +193,29 @@ impl CommitLogSegments {
     }
 
     /// Reports missing or truncated files before recovery. A member of a dledger group must not
-    /// start then, because it would count entries that it does not have. Any other broker skips
-    /// these messages.
+    /// start in that case, because it would claim to have entries that it has lost. Any other
+    /// broker skips the lost messages.
     pub(crate) fn check_complete(&self, is_member: bool) -> Result<(), StoreError> {
         for segment in self.all() {
             let io = |e| StoreError::io("extend", &segment.path, e);
             let length = segment.file.metadata().map_err(io)?.len();
-            let lost = match segment.is_missing {
-                true => "is missing",
-                false if length < segment.size => "lost its end",
-                false => continue,
+            let problem = if segment.is_missing {
+                "is missing"
+            } else if length < segment.size {
+                "lost its end"
+            } else {
+                continue;
             };
+
             let path = segment.path.display();
             if is_member {
                 return Err(StoreError::Damaged(format!(
-                    "the log file {path} of this member of a dledger group {lost}: put it back, or empty this member's store \
+                    "the log file {path} of this member of a dledger group {problem}: put it back, or empty this member's store \
                      directory, so that it copies everything from its leader"
                 )));
             }
             tracing::error!(
-                "the commit log file {path} {lost}: the messages in it are skipped; to restore them, put the file back from a \
+                "the commit log file {path} {problem}: the messages in it are skipped; to restore them, put the file back from a \
                  copy while the broker is stopped"
             );
             segment.file.set_len(segment.size).map_err(io)?;
@@ -269,7 +223,7 @@ impl CommitLogSegments {
         Ok(())
     }
 
-    /// The missing files between others, in order.
+    /// The placeholders of the files that are missing in the middle of the log, in order.
     pub(crate) fn missing(&self) -> Vec<Arc<CommitLogSegment>> {
         let list = self.segments.read();
         list.iter().filter(|s| s.is_missing).cloned().collect()
@@ -299,26 +253,29 @@ impl CommitLogSegments {
         if let Some(segment) = self.at(position) {
             return Ok(segment);
         }
+
+        // Check again under the lock, because another thread may just have created the segment.
         let _creating = self.create_lock.lock();
         if let Some(segment) = self.at(position) {
             return Ok(segment);
         }
-        let wanted = position - position % self.segment_size;
-        // Create all files up to the wanted one, so that there is no gap. An empty log may start
+
+        let target_base = position - position % self.segment_size;
+        // Create all files up to the requested one, so that there is no gap. An empty log may start
         // anywhere.
         let mut base = self
             .segments
             .read()
             .last()
-            .map_or(wanted, |last| last.end());
+            .map_or(target_base, |last| last.end());
         loop {
             let segment = Arc::new(self.create(base)?);
-            let mut list = self.segments.write();
-            if list.is_empty() {
+            let mut segments = self.segments.write();
+            if segments.is_empty() {
                 self.min_offset.store(base, Ordering::Release);
             }
-            list.push(segment.clone());
-            if base >= wanted {
+            segments.push(segment.clone());
+            if base >= target_base {
                 return Ok(segment);
             }
             base += self.segment_size;
@@ -338,6 +295,7 @@ impl CommitLogSegments {
         if !self.is_read_ahead_enabled.load(Ordering::Relaxed) {
             crate::fs::platform::set_read_ahead(&file, false);
         }
+
         Ok(CommitLogSegment {
             base_offset,
             size: self.segment_size,
@@ -381,30 +339,35 @@ impl CommitLogSegments {
     /// only written again, a sync succeeds, but the page reads as zeros after the next restart of
     /// the machine (seen with Linux 6.18). A new page does not have this problem.
     ///
-    /// Modified pages are synced before, so that no data is lost. Between removing and writing,
-    /// readers may see the content on disk.
+    /// Dirty pages are synced first, so that no data is lost. Between removing and rewriting a
+    /// page, readers may see the content that is on disk.
     pub(crate) fn rewrite(&self, segment: &CommitLogSegment, from: u64, to: u64) -> io::Result<()> {
         self.disk.sync_data(&segment.file)?;
+
         let end = to - segment.base_offset;
-        let mut at = (from - segment.base_offset) / PAGE * PAGE;
+        let mut file_offset = (from - segment.base_offset) / PAGE * PAGE;
         let mut buffer = vec![0; LARGEST_PIECE as usize];
-        while at < end {
-            let whole = at / LARGEST_PIECE * LARGEST_PIECE;
-            let piece = &mut buffer[..(end.min(whole + LARGEST_PIECE) - at) as usize];
-            if read_full_at(&segment.file, piece, at)? < piece.len() {
+        while file_offset < end {
+            let piece_start = file_offset / LARGEST_PIECE * LARGEST_PIECE;
+            let piece =
+                &mut buffer[..(end.min(piece_start + LARGEST_PIECE) - file_offset) as usize];
+            if read_full_at(&segment.file, piece, file_offset)? < piece.len() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             self.disk
-                .drop_page_cache(&segment.file, whole, LARGEST_PIECE);
-            write_all_at(&*self.disk, &segment.file, piece, at)?;
-            at += piece.len() as u64;
+                .drop_page_cache(&segment.file, piece_start, LARGEST_PIECE);
+            write_all_at(&*self.disk, &segment.file, piece, file_offset)?;
+            file_offset += piece.len() as u64;
         }
         Ok(())
     }
 
     /// Calls [`CommitLogSegments::rewrite`] and syncs, for all segments of the range.
     pub(crate) fn rewrite_and_sync(&self, mut from: u64, to: u64) -> Result<(), StoreError> {
-        while let Some(segment) = self.at(from).filter(|_| from < to) {
+        while from < to
+            && let Some(segment) = self.at(from)
+        {
             let end = to.min(segment.end());
             self.rewrite(&segment, from, end)
                 .and_then(|()| self.sync(&segment))
@@ -447,30 +410,17 @@ impl CommitLogSegments {
         Ok(())
     }
 
-    /// Cuts the log at `position`: fills the rest of the file with zeros and deletes later files.
-    /// Otherwise old records could become valid again when a scan after a crash reads past the new
-    /// end.
+    /// Truncates the log at `position`: fills the rest of the file with zeros and deletes later
+    /// files. Otherwise old records could become valid again when a scan after a crash reads past
+    /// the new end.
     pub(crate) fn truncate(&self, position: u64) -> Result<(), StoreError> {
-        // Prevents another thread from creating a new segment behind one that is deleted here.
+        // Prevents another thread from creating a new segment after one that is deleted here.
         let _creating = self.create_lock.lock();
-        loop {
-            let last = {
-                let mut list = self.segments.write();
-                match list.last() {
-                    Some(last)
-                        if last.base_offset >= position
-                            && (list.len() > 1
-                                || last.base_offset > position
-                                || last.is_missing) =>
-                    {
-                        list.pop()
-                    }
-                    _ => None,
-                }
-            };
-            let Some(last) = last else { break };
+
+        while let Some(last) = self.pop_segment_from(position) {
             last.remove()?;
         }
+
         if let Some(segment) = self.at(position) {
             if segment.is_missing {
                 return Err(StoreError::Invalid(format!(
@@ -489,6 +439,18 @@ impl CommitLogSegments {
         Ok(())
     }
 
+    /// Removes the last segment from the list if it starts at or after `position`. The only segment
+    /// stays if it starts exactly there, unless it is a placeholder.
+    fn pop_segment_from(&self, position: u64) -> Option<Arc<CommitLogSegment>> {
+        let mut segments = self.segments.write();
+        let last = segments.last()?;
+        let must_stay = segments.len() == 1 && last.base_offset == position && !last.is_missing;
+        if last.base_offset < position || must_stay {
+            return None;
+        }
+        segments.pop()
+    }
+
     /// Reads from one segment into `buffer`. Returns the number of bytes read.
     pub(crate) fn read(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(segment) = self.at(position) else {
@@ -503,6 +465,85 @@ impl CommitLogSegments {
     }
 }
 
+/// Returns the start position and length of each file of the log, in order. Deletes empty files at
+/// the end.
+fn list_files(dir: &Path) -> Result<Vec<(u64, u64)>, StoreError> {
+    let mut files = Vec::new();
+    for base in numbered_files(dir).map_err(|e| StoreError::io("list", dir, e))? {
+        let path = dir.join(file_name(base));
+        let length = fs::metadata(&path)
+            .map_err(|e| StoreError::io("look at", path, e))?
+            .len();
+        files.push((base, length));
+    }
+
+    // An empty last file was created just before a crash. It contains nothing.
+    while let Some((base, _)) = files.pop_if(|(_, length)| *length == 0) {
+        let path = dir.join(file_name(base));
+        fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
+    }
+    Ok(files)
+}
+
+/// Opens the files with these start positions and lengths as segments of `size` bytes, and fills
+/// the gaps between them with placeholders.
+fn open_segments(
+    dir: &Path,
+    files: &[(u64, u64)],
+    size: u64,
+) -> Result<Vec<Arc<CommitLogSegment>>, StoreError> {
+    let mut segments: Vec<Arc<CommitLogSegment>> = Vec::with_capacity(files.len());
+    for (i, &(base_offset, length)) in files.iter().enumerate() {
+        let is_last = i + 1 == files.len();
+        if length == 0 && !is_last {
+            // Treat an empty file in the middle as missing.
+            continue;
+        }
+
+        if let Some(last) = segments.last()
+            && (base_offset - last.end()) / size > MAX_MISSING
+        {
+            return Err(StoreError::Damaged(format!(
+                "more than {MAX_MISSING} files are missing between the commit log files {} and {}: move away the one that does not belong to this store",
+                last.path.display(),
+                file_name(base_offset)
+            )));
+        }
+        while let Some(gap_start) = segments
+            .last()
+            .map(|last| last.end())
+            .filter(|end| *end < base_offset)
+        {
+            segments.push(Arc::new(placeholder_segment(dir, gap_start, size)?));
+        }
+
+        let path = dir.join(file_name(base_offset));
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(&path)
+            .map_err(|e| StoreError::io("open", &path, e))?;
+        if length > size {
+            tracing::warn!(path = %path.display(), length, size, "a commit log file is longer than the others, ignoring the rest of it");
+        }
+        // A truncated file in the middle is handled by `check_complete`.
+        if length < size && is_last {
+            file.set_len(size)
+                .map_err(|e| StoreError::io("extend", &path, e))?;
+        }
+
+        segments.push(Arc::new(CommitLogSegment {
+            base_offset,
+            size,
+            path,
+            file: file.into(),
+            dir_entry_synced: AtomicBool::new(true),
+            is_missing: false,
+        }));
+    }
+    Ok(segments)
+}
+
 /// Creates a placeholder for a missing file: one blank record that fills it.
 fn placeholder_segment(
     dir: &Path,
@@ -510,21 +551,23 @@ fn placeholder_segment(
     size: u64,
 ) -> Result<CommitLogSegment, StoreError> {
     let path = dir.join(file_name(base_offset));
-    // Remove the name at once, so that nobody takes this file for the missing one.
-    let unnamed = dir.join("missing");
+
+    // Unlink the file at once, so that it cannot be mistaken for the missing one.
+    let temporary_path = dir.join("missing");
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .create(true)
         .truncate(true)
-        .open(&unnamed)
+        .open(&temporary_path)
         .and_then(|file| {
-            fs::remove_file(&unnamed)?;
+            fs::remove_file(&temporary_path)?;
             file.set_len(size)?;
             std::os::unix::fs::FileExt::write_all_at(&file, &blank(size), 0)?;
             Ok(file)
         })
         .map_err(|e| StoreError::io("stand in for", &path, e))?;
+
     Ok(CommitLogSegment {
         base_offset,
         size,

@@ -1,10 +1,12 @@
-//! The files of the queues: written and synced in the background, cut and deleted.
+//! Writes and syncs the files of the queues in the background, and truncates and deletes them.
 
 use super::*;
 
-/// Open files. If there are too many, the less recently used half is closed.
+/// The open files of the queues. If there are too many, the less recently used half is closed.
 pub(super) struct OpenFileCache {
     pub(super) max_open_files: usize,
+    /// Each file with the value of [`Self::lru_counter`] at its last use. The key is the queue's
+    /// [`instance_id`](ConsumeQueue::instance_id) and the file's start position.
     pub(super) files_by_queue_and_position: HashMap<(u64, u64), (Arc<File>, u64)>,
     pub(super) lru_counter: u64,
 }
@@ -15,8 +17,8 @@ impl OpenFileCache {
         let clock = self.lru_counter;
         self.files_by_queue_and_position
             .get_mut(&key)
-            .map(|(file, used)| {
-                *used = clock;
+            .map(|(file, last_used)| {
+                *last_used = clock;
                 file.clone()
             })
     }
@@ -24,16 +26,17 @@ impl OpenFileCache {
     pub(super) fn put(&mut self, key: (u64, u64), file: Arc<File>) {
         if self.files_by_queue_and_position.len() >= self.max_open_files {
             // Closing half of the files at once makes the search for the oldest rare.
-            let mut used: Vec<u64> = self
+            let mut use_times: Vec<u64> = self
                 .files_by_queue_and_position
                 .values()
-                .map(|(_, used)| *used)
+                .map(|(_, last_used)| *last_used)
                 .collect();
-            let middle = used.len() / 2;
-            let (_, &mut border, _) = used.select_nth_unstable(middle);
+            let middle = use_times.len() / 2;
+            let (_, &mut median, _) = use_times.select_nth_unstable(middle);
             self.files_by_queue_and_position
-                .retain(|_, (_, used)| *used > border);
+                .retain(|_, (_, last_used)| *last_used > median);
         }
+
         self.lru_counter += 1;
         self.files_by_queue_and_position
             .insert(key, (file, self.lru_counter));
@@ -42,7 +45,7 @@ impl OpenFileCache {
 
 #[derive(Default)]
 pub(super) struct ConsumeQueuePendingFlushWork {
-    /// Any file may contain data that an earlier process wrote and did not sync.
+    /// If true, any file may contain data that an earlier process wrote and did not sync.
     pub(super) must_sync_all_files: bool,
     pub(super) unsynced_files: HashSet<(u64, u64, PathBuf)>,
     /// Queues whose written units are still in memory.
@@ -50,7 +53,39 @@ pub(super) struct ConsumeQueuePendingFlushWork {
     pub(super) encode_buffer: Vec<u8>,
 }
 
+impl ConsumeQueuePendingFlushWork {
+    /// Removes the written units from memory whose records start before `ring_oldest`.
+    fn evict_written_units(&mut self, ring_oldest: u64) {
+        if self.queues_with_cached_units.len() > 1 {
+            self.queues_with_cached_units
+                .sort_unstable_by_key(|q| q.instance_id);
+            self.queues_with_cached_units
+                .dedup_by_key(|q| q.instance_id);
+        }
+
+        self.queues_with_cached_units.retain(|queue| {
+            let mut inner = queue.inner.lock();
+            while inner.cached_tail_start_offset < inner.written_until_queue_offset
+                && inner
+                    .cached_tail_units
+                    .front()
+                    .is_some_and(|u| (u.phy_offset as u64) < ring_oldest)
+            {
+                inner.cached_tail_units.pop_front();
+                inner.cached_tail_start_offset += 1;
+            }
+
+            if inner.cached_tail_units.is_empty() {
+                // Free the allocation, too.
+                inner.cached_tail_units = VecDeque::new();
+            }
+            !inner.cached_tail_units.is_empty()
+        });
+    }
+}
+
 impl ConsumeQueueStore {
+    /// Returns the queue's file that starts at `base`, from the cache if it is open.
     pub(super) fn file(
         &self,
         queue: &ConsumeQueue,
@@ -60,6 +95,7 @@ impl ConsumeQueueStore {
         if let Some(file) = self.open_files.lock().get((queue.instance_id, base)) {
             return Ok(file);
         }
+
         let path = queue.dir.join(file_name(base));
         if create {
             fs::create_dir_all(&queue.dir)?;
@@ -74,6 +110,7 @@ impl ConsumeQueueStore {
         if create && file.metadata()?.len() < self.file_size {
             file.set_len(self.file_size)?;
         }
+
         let file = Arc::new(file);
         self.open_files
             .lock()
@@ -81,7 +118,8 @@ impl ConsumeQueueStore {
         Ok(file)
     }
 
-    /// Opens a file or directory. If descriptors are lacking, the cached files give up theirs.
+    /// Opens a file or directory. If the process is out of file descriptors, closes the cached
+    /// files and retries.
     pub(super) fn open_with_cache_as_reserve<T>(
         &self,
         open: impl Fn() -> io::Result<T>,
@@ -106,14 +144,15 @@ impl ConsumeQueueStore {
         offset: i64,
     ) -> io::Result<Option<CqUnit>> {
         let mut bytes = [0; UNIT];
-        let at = offset as u64 * UNIT as u64;
-        let base = at - at % self.file_size;
+        let position = offset as u64 * UNIT as u64;
+        let base = position - position % self.file_size;
         let file = match self.file(queue, base, false) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e),
         };
-        let n = read_full_at(&file, &mut bytes, at - base)?;
+
+        let n = read_full_at(&file, &mut bytes, position - base)?;
         Ok(if n == UNIT {
             CqUnit::decode(&bytes)
         } else {
@@ -134,52 +173,39 @@ impl ConsumeQueueStore {
     /// left the ring. Called by the background thread.
     pub(crate) fn write_dirty(&self, ring_oldest: u64) -> Result<(), StoreError> {
         let mut work = self.flush_state.lock();
-        let dirty = std::mem::take(&mut *self.dirty_queues.lock());
-        let mut dirty = dirty.into_iter();
-        let mut failed = None;
-        for queue in dirty.by_ref() {
+
+        let dirty_queues = std::mem::take(&mut *self.dirty_queues.lock());
+        let mut remaining = dirty_queues.into_iter();
+        let mut failure = None;
+        for queue in remaining.by_ref() {
             queue.has_unwritten_units.store(false, Ordering::Release);
             if let Err(e) = self.write_queue(&mut work, &queue) {
                 if !queue.has_unwritten_units.swap(true, Ordering::AcqRel) {
                     self.dirty_queues.lock().push(queue.clone());
                 }
-                failed = Some(StoreError::io("write", &queue.dir, e));
+                failure = Some(StoreError::io("write", &queue.dir, e));
                 break;
             }
             work.queues_with_cached_units.push(queue);
         }
-        self.dirty_queues.lock().extend(dirty);
-        if work.queues_with_cached_units.len() > 1 {
-            work.queues_with_cached_units
-                .sort_unstable_by_key(|q| q.instance_id);
-            work.queues_with_cached_units
-                .dedup_by_key(|q| q.instance_id);
+        // After a failure, the queues that were not reached stay dirty.
+        self.dirty_queues.lock().extend(remaining);
+
+        work.evict_written_units(ring_oldest);
+        if let Some(error) = failure {
+            return Err(error);
         }
-        work.queues_with_cached_units.retain(|queue| {
-            let mut inner = queue.inner.lock();
-            while inner.cached_tail_start_offset < inner.written_until_queue_offset
-                && inner
-                    .cached_tail_units
-                    .front()
-                    .is_some_and(|u| (u.phy_offset as u64) < ring_oldest)
-            {
-                inner.cached_tail_units.pop_front();
-                inner.cached_tail_start_offset += 1;
-            }
-            if inner.cached_tail_units.is_empty() {
-                inner.cached_tail_units = VecDeque::new();
-            }
-            !inner.cached_tail_units.is_empty()
-        });
-        failed.map_or(Ok(()), Err)?;
-        let pushed = self.unwritten_light_units.load(Ordering::Acquire);
+
+        let light_unit_count = self.unwritten_light_units.load(Ordering::Acquire);
         self.light_queue_index.write()?;
         self.unwritten_light_units
-            .fetch_sub(pushed, Ordering::Relaxed);
-        self.unwritten_units.fetch_sub(pushed, Ordering::Relaxed);
+            .fetch_sub(light_unit_count, Ordering::Relaxed);
+        self.unwritten_units
+            .fetch_sub(light_unit_count, Ordering::Relaxed);
         Ok(())
     }
 
+    /// Writes the unwritten units of one queue to its files, without a sync.
     pub(super) fn write_queue(
         &self,
         work: &mut ConsumeQueuePendingFlushWork,
@@ -188,58 +214,77 @@ impl ConsumeQueueStore {
         if queue.is_deleted() {
             return Ok(());
         }
+
         loop {
             // Copy the units of one file under the lock, and write them without it.
-            let (at, base) = {
+            let (position, base) = {
                 let inner = queue.inner.lock();
                 let end = inner.cached_tail_start_offset + inner.cached_tail_units.len() as i64;
                 if inner.written_until_queue_offset >= end {
                     return Ok(());
                 }
-                let at = inner.written_until_queue_offset as u64 * UNIT as u64;
-                let base = at - at % self.file_size;
-                let to = end.min(((base + self.file_size) / UNIT as u64) as i64);
+
+                let position = inner.written_until_queue_offset as u64 * UNIT as u64;
+                let base = position - position % self.file_size;
+                let end_in_file = end.min(((base + self.file_size) / UNIT as u64) as i64);
+
                 work.encode_buffer.clear();
                 let from =
                     (inner.written_until_queue_offset - inner.cached_tail_start_offset) as usize;
-                let to = (to - inner.cached_tail_start_offset) as usize;
+                let to = (end_in_file - inner.cached_tail_start_offset) as usize;
                 for unit in inner.cached_tail_units.range(from..to) {
                     work.encode_buffer.extend_from_slice(&unit.encode());
                 }
-                (at, base)
+                (position, base)
             };
+
             let file = self.file(queue, base, true)?;
-            let new = !queue.inner.lock().file_start_positions.contains(&base);
-            if new && at > base {
+            let is_new_file = !queue.inner.lock().file_start_positions.contains(&base);
+            if is_new_file && position > base {
                 let fillers = CqUnit::FILLER
                     .encode()
-                    .repeat(((at - base) / UNIT as u64) as usize);
+                    .repeat(((position - base) / UNIT as u64) as usize);
                 write_all_at(&*self.disk, &file, &fillers, 0)?;
             }
-            write_all_at(&*self.disk, &file, &work.encode_buffer, at - base)?;
+            write_all_at(&*self.disk, &file, &work.encode_buffer, position - base)?;
             work.unsynced_files
                 .insert((queue.instance_id, base, queue.dir.join(file_name(base))));
+
             let mut inner = queue.inner.lock();
-            if new {
-                // The gap was too large for fillers. The files before it are not used any more.
-                if inner
-                    .file_start_positions
-                    .last()
-                    .is_some_and(|last| last + self.file_size != base)
-                {
-                    for old in std::mem::take(&mut inner.file_start_positions) {
-                        self.open_files
-                            .lock()
-                            .files_by_queue_and_position
-                            .remove(&(queue.instance_id, old));
-                        let _ = fs::remove_file(queue.dir.join(file_name(old)));
-                    }
-                }
+            if is_new_file {
+                self.remove_files_before_gap(queue, &mut inner, base);
                 inner.file_start_positions.push(base);
             }
-            let n = work.encode_buffer.len() / UNIT;
-            inner.written_until_queue_offset += n as i64;
-            self.unwritten_units.fetch_sub(n, Ordering::Relaxed);
+
+            let unit_count = work.encode_buffer.len() / UNIT;
+            inner.written_until_queue_offset += unit_count as i64;
+            self.unwritten_units
+                .fetch_sub(unit_count, Ordering::Relaxed);
+        }
+    }
+
+    /// Removes all files of a queue, unless the new file at `base` directly follows them. After a
+    /// gap that was too large for fillers, the earlier files are no longer used.
+    fn remove_files_before_gap(
+        &self,
+        queue: &ConsumeQueue,
+        inner: &mut ConsumeQueueInner,
+        base: u64,
+    ) {
+        let has_gap = inner
+            .file_start_positions
+            .last()
+            .is_some_and(|last| last + self.file_size != base);
+        if !has_gap {
+            return;
+        }
+
+        for old_base in std::mem::take(&mut inner.file_start_positions) {
+            self.open_files
+                .lock()
+                .files_by_queue_and_position
+                .remove(&(queue.instance_id, old_base));
+            let _ = fs::remove_file(queue.dir.join(file_name(old_base)));
         }
     }
 
@@ -251,12 +296,15 @@ impl ConsumeQueueStore {
     /// Makes everything written so far durable.
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
         self.light_queue_index.sync()?;
-        let (mut unsynced, everything) = {
+
+        let (mut unsynced, must_sync_all) = {
             let mut work = self.flush_state.lock();
-            let everything = std::mem::take(&mut work.must_sync_all_files);
-            (std::mem::take(&mut work.unsynced_files), everything)
+            let must_sync_all = std::mem::take(&mut work.must_sync_all_files);
+            (std::mem::take(&mut work.unsynced_files), must_sync_all)
         };
-        let at_once = if unsynced.len() < SYNCFS_THRESHOLD && !everything {
+
+        // Sync the whole file system if that is faster and the system supports it.
+        let syncfs_result = if unsynced.len() < SYNCFS_THRESHOLD && !must_sync_all {
             None
         } else {
             match File::open(&self.root) {
@@ -264,14 +312,16 @@ impl ConsumeQueueStore {
                 Err(e) => Some(Err(e)),
             }
         };
-        let result = match at_once {
-            Some(done) => done.map_err(|e| StoreError::sync(&self.root, e)),
-            None => self.sync_each(&mut unsynced, everything),
+        let result = match syncfs_result {
+            Some(outcome) => outcome.map_err(|e| StoreError::sync(&self.root, e)),
+            None => self.sync_each(&mut unsynced, must_sync_all),
         };
+
+        // After a failure, the next sync must cover the same files.
         if result.is_err() {
             let mut work = self.flush_state.lock();
             work.unsynced_files.extend(unsynced);
-            work.must_sync_all_files |= everything;
+            work.must_sync_all_files |= must_sync_all;
         }
         result
     }
@@ -279,9 +329,9 @@ impl ConsumeQueueStore {
     pub(super) fn sync_each(
         &self,
         unsynced: &mut HashSet<(u64, u64, PathBuf)>,
-        everything: bool,
+        must_sync_all: bool,
     ) -> Result<(), StoreError> {
-        if everything {
+        if must_sync_all {
             for queue in self.load_all()? {
                 let files = queue.inner.lock().file_start_positions.clone();
                 unsynced.extend(
@@ -291,6 +341,7 @@ impl ConsumeQueueStore {
                 );
             }
         }
+
         unsynced
             .iter()
             .try_for_each(|(_, _, path)| match File::open(path) {
@@ -309,25 +360,27 @@ impl ConsumeQueueStore {
         from: i64,
         to: i64,
     ) -> Result<(), StoreError> {
-        let mut at = from as u64 * UNIT as u64;
+        let mut position = from as u64 * UNIT as u64;
         let end = to as u64 * UNIT as u64;
-        while at < end {
-            let base = at - at % self.file_size;
-            let n = (end.min(base + self.file_size) - at) as usize;
-            // The units are gone from memory, so nobody would repeat this.
+        while position < end {
+            let base = position - position % self.file_size;
+            let len = (end.min(base + self.file_size) - position) as usize;
+            // Retry here: the units are gone from memory, so the truncation would never be
+            // repeated.
             match retry_on_shortage(|| self.file(queue, base, false)) {
-                Ok(file) => write_all_at(&*self.disk, &file, &vec![0; n], at - base)
+                Ok(file) => write_all_at(&*self.disk, &file, &vec![0; len], position - base)
                     .map_err(|e| StoreError::io("cut", &queue.dir, e))?,
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(StoreError::io("open", &queue.dir, e)),
             }
-            at += n as u64;
+            position += len as u64;
         }
         Ok(())
     }
 
-    /// For an empty log that begins again at an earlier `position`: removes the units of expired
-    /// records that will arrive again. They would count as duplicates, and stay below the minimum.
+    /// Prepares for an empty log that restarts at an earlier `position`: removes the units of
+    /// expired records that will arrive again. Otherwise these records would be treated as
+    /// duplicates, and stay below the minimum offset.
     pub(crate) fn rewind_to(&self, position: u64) -> Result<(), StoreError> {
         for queue in self.load_all()? {
             self.correct_min(&queue, position)?;
@@ -343,67 +396,74 @@ impl ConsumeQueueStore {
         offset: i64,
     ) -> Result<(), StoreError> {
         let _work = self.flush_state.lock();
-        let (from, to) = {
+
+        let written_until = {
             let mut inner = queue.inner.lock();
             let max = queue.max_offset.load(Ordering::Relaxed);
             if offset >= max {
                 return Ok(());
             }
-            let keep = usize::try_from(offset - inner.cached_tail_start_offset).unwrap_or(0);
-            inner.cached_tail_units.truncate(keep);
-            let unwritten = |written: i64, max: i64| (max - written).max(0) as usize;
+
+            let kept_count = usize::try_from(offset - inner.cached_tail_start_offset).unwrap_or(0);
+            inner.cached_tail_units.truncate(kept_count);
+            let unwritten_count = |written: i64, max: i64| (max - written).max(0) as usize;
             self.unwritten_units.fetch_sub(
-                unwritten(inner.written_until_queue_offset, max),
+                unwritten_count(inner.written_until_queue_offset, max),
                 Ordering::Relaxed,
             );
-            let was_written = inner.written_until_queue_offset;
+            let previously_written_until = inner.written_until_queue_offset;
             inner.cached_tail_start_offset = inner.cached_tail_start_offset.min(offset);
             inner.written_until_queue_offset = inner.written_until_queue_offset.min(offset);
             self.unwritten_units.fetch_add(
-                unwritten(inner.written_until_queue_offset, offset),
+                unwritten_count(inner.written_until_queue_offset, offset),
                 Ordering::Relaxed,
             );
+
             queue.max_offset.store(offset, Ordering::Release);
             queue.next_append_offset.store(offset, Ordering::Relaxed);
             // Needed if a topic was created again and a late record of the deleted topic came
             // first.
             queue.min_offset.fetch_min(offset, Ordering::AcqRel);
-            (offset, was_written)
+            previously_written_until
         };
-        if from < to {
-            self.zero_units(queue, from, to)
+
+        if offset < written_until {
+            self.zero_units(queue, offset, written_until)
         } else {
             Ok(())
         }
     }
 
-    /// Cuts every queue at the first unit that points to `position` or beyond. Returns the start of
-    /// the last record that is still in a queue.
+    /// Truncates every queue at the first unit that points to `position` or past it. Returns the
+    /// start of the last record that is still in a queue.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
         let log_end = self
             .truncate_units_from_phy_offset
             .load(Ordering::Acquire)
             .min(position);
-        let mut last_phy = None;
         self.light_queue_index
             .truncate_to(position, self.log.min_offset())?;
+
+        let mut last_record_position = None;
         for queue in self.load_all()? {
             let first = queue.min_offset();
             let max = queue.max_offset();
             let end = partition(first, max, |i| {
-                let found = self.record_from(&queue, i);
-                found.map(|found| found.is_none_or(|(_, u)| u.end() <= position))
+                let record = self.record_from(&queue, i);
+                record.map(|record| record.is_none_or(|(_, u)| u.end() <= position))
             })
             .map_err(|e| StoreError::io("read", &queue.dir, e))?;
+
             self.truncate_queue(&queue, end)?;
             self.sync_next_offset(&queue);
             if end > first {
                 let unit = self.unit(&queue, end - 1)?.filter(|u| !u.is_filler());
-                last_phy = last_phy.max(unit.map(|u| u.phy_offset as u64));
+                last_record_position = last_record_position.max(unit.map(|u| u.phy_offset as u64));
             }
         }
+
         self.set_obsolete_from(log_end);
-        Ok(last_phy)
+        Ok(last_record_position)
     }
 
     /// Raises the minimum offsets after log files were deleted, and deletes queue files that are
@@ -415,13 +475,14 @@ impl ConsumeQueueStore {
                 tracing::warn!(error, "a consume queue keeps its expired units for now");
                 continue;
             }
+
             let _work = self.flush_state.lock();
-            let min = queue.min_offset.load(Ordering::Acquire) as u64 * UNIT as u64;
+            let min_position = queue.min_offset.load(Ordering::Acquire) as u64 * UNIT as u64;
             loop {
                 let base = {
                     let mut inner = queue.inner.lock();
                     match inner.file_start_positions[..] {
-                        [first, _, ..] if first + self.file_size <= min => {
+                        [first, _, ..] if first + self.file_size <= min_position => {
                             inner.file_start_positions.remove(0)
                         }
                         _ => break,

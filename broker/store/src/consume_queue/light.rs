@@ -1,12 +1,12 @@
 //! The index that all light queues share (`docs/adr/0014-light-queue-index.md`).
 //!
 //! The units of all queues are entries of one [journal], in the order of the log. The units of one
-//! queue form a skip list that points backwards, and only its head is in memory. From time to time
-//! the heads are saved in a [table], so that a start need not read the whole journal. An entry has
-//! what is needed to take it back, for a log that is cut.
+//! queue form a skip list that points backwards, and only its *head* (a [`LightQueueState`]) is in
+//! memory. From time to time the heads are saved in a [table], so that startup need not read the
+//! whole journal. Each entry contains what is needed to undo it when the log is truncated.
 //!
-//! A [`ConsumeQueue`] of a light queue is only a handle: it has a copy of the offsets, and exists
-//! while somebody uses it.
+//! A [`ConsumeQueue`] of a light queue is only a *handle*: it has a copy of the offsets, and exists
+//! while it is in use.
 
 mod entry;
 mod journal;
@@ -34,15 +34,15 @@ use crate::light_queue_map::{LightQueueMap, split};
 
 /// Name of the index's directory.
 pub(crate) const DIRECTORY: &str = "lightqueues";
-/// Handles that are kept although nobody uses them. They are few, so that the row of a handle is
-/// still in the processor's cache when it is closed.
+/// Number of handles that are kept although they are unused. It is small, so that a handle's row is
+/// still in the CPU cache when the handle is closed.
 const CACHED_HANDLES: usize = 64;
-/// Most units that one call reads. Each may be a read from disk.
+/// Maximum number of units that one call reads. Each unit may need a read from disk.
 const MAX_UNITS_PER_READ: usize = 32;
 /// Largest gap in the offsets that is filled, so that the units before it stay readable. Such gaps
 /// come from damaged or missing parts of the log.
 const MAX_FILLER_GAP: i64 = 4096;
-/// Queues that are looked at under the lock at once.
+/// Maximum number of queues that are visited per acquisition of [`LightQueueIndex::queue_states`].
 pub(crate) const PAGE_QUEUES: usize = 1024;
 
 /// The offsets of a light queue at one moment.
@@ -52,19 +52,21 @@ pub struct LightQueueOffsetSummary {
     pub min_offset: i64,
     /// The offset that the next visible record will have.
     pub max_offset: i64,
-    /// The offset that the next appended record will get; at least `max_offset`.
+    /// The offset that the next appended record will get; at least [`Self::max_offset`].
     pub next_append_offset: i64,
-    /// When its last message was stored, in milliseconds since the epoch. If this store never had
-    /// that message: when it learned of the queue.
+    /// When the queue's last message was stored, in milliseconds since the epoch. If this store
+    /// never had that message, the time at which it learned of the queue.
     pub last_store_timestamp: i64,
 }
 
 /// All light queues of a store.
 pub(crate) struct LightQueueIndex {
-    /// False if only lite queues are light queues, and other `%LMQ%…` ordinary topics.
+    /// If false, only the queues of lite topics are light queues, and all other `%LMQ%…` names are
+    /// ordinary topics.
     indexes_non_lite_lmq: bool,
     journal: LightQueueJournal,
-    /// Locked before `heads`, while the table is saved and the journal is cut or expired.
+    /// Locked while the table is saved, and while the journal is truncated or its entries expire.
+    /// Lock it before [`Self::queue_states`].
     snapshot_progress: Mutex<LightQueueSnapshotBookkeeping>,
     queue_states: Mutex<LightQueueStateTable>,
 }
@@ -72,15 +74,18 @@ pub(crate) struct LightQueueIndex {
 #[derive(Default)]
 struct LightQueueStateTable {
     queues_by_name: LightQueueMap<LightQueueStateAndHandle>,
-    /// Queues that exist, by parent, and their sum. A row that only has a handle does not count.
+    /// The number of existing queues of each parent topic. A row that only has a handle is not
+    /// counted.
     queue_count_by_parent_topic: BTreeMap<Box<str>, usize>,
+    /// The sum of [`Self::queue_count_by_parent_topic`].
     queue_count: usize,
     /// All handles, the oldest first.
     handles_oldest_first: VecDeque<Arc<ConsumeQueue>>,
-    /// How far the log has been read.
+    /// The point of the log up to which records have been dispatched to the index.
     dispatched_until: LightQueueJournalOrderKey,
 }
 
+/// The head of one light queue, and its handle if it has one.
 #[derive(Default)]
 struct LightQueueStateAndHandle {
     state: LightQueueState,
@@ -101,12 +106,14 @@ impl LightQueueStateAndHandle {
 }
 
 impl LightQueueStateTable {
-    /// Changes a head, and with it the counts and the handle.
+    /// Applies `change` to the head of a queue, and updates the queue's handle and the counts to
+    /// match.
     fn update(&mut self, queue: &str, change: impl FnOnce(&mut LightQueueState)) {
         let row = self.queues_by_name.get_or_default(queue);
         let existed = row.state.max_offset > 0;
         change(&mut row.state);
         let exists = row.state.max_offset > 0;
+
         if let Some(handle) = &row.handle {
             handle
                 .min_offset
@@ -117,14 +124,19 @@ impl LightQueueStateTable {
         } else if !exists {
             self.queues_by_name.remove(queue);
         }
+
         if exists != existed {
             let parent = split(queue).0;
             let step = if exists { 1 } else { -1 };
             self.queue_count = self.queue_count.saturating_add_signed(step);
             match self.queue_count_by_parent_topic.get_mut(parent) {
-                Some(1) if existed => drop(self.queue_count_by_parent_topic.remove(parent)),
+                Some(1) if existed => {
+                    self.queue_count_by_parent_topic.remove(parent);
+                }
                 Some(count) => *count = count.saturating_add_signed(step),
-                None => drop(self.queue_count_by_parent_topic.insert(parent.into(), 1)),
+                None => {
+                    self.queue_count_by_parent_topic.insert(parent.into(), 1);
+                }
             }
         }
     }
@@ -143,7 +155,8 @@ impl LightQueueStateTable {
         }
     }
 
-    /// Drops the oldest handle if nobody uses it, and its head says everything.
+    /// Drops the oldest handle if it is unused and holds no information that its head lacks.
+    /// Otherwise moves it to the back of the list.
     fn close_oldest_handle(&mut self) {
         let Some(handle) = self
             .handles_oldest_first
@@ -152,16 +165,19 @@ impl LightQueueStateTable {
         else {
             return;
         };
-        // The row has the other reference.
+
+        // Two references are ours and the row's. Any further one belongs to a user.
         if Arc::strong_count(&handle) > 2 {
             return self.handles_oldest_first.push_back(handle);
         }
+
         // The last user may have changed the handle just before it dropped it.
         std::sync::atomic::fence(Ordering::Acquire);
         // After a removal that was not finished, consumers still have the old offsets.
         if handle.end_offset() > handle.max_offset() {
             return self.handles_oldest_first.push_back(handle);
         }
+
         if let Some(row) = self.queues_by_name.get_mut(handle.topic()) {
             row.handle = None;
             if row.state.max_offset == 0 {
@@ -172,21 +188,22 @@ impl LightQueueStateTable {
 }
 
 impl LightQueueState {
-    /// Adds a unit that is at this position of the journal. What it sets does not depend on what
-    /// was there, so entries can be applied again to a table that has them already.
-    fn link(&mut self, position: u64, order: LightQueueJournalOrderKey, unit: &LightQueueUnit) {
+    /// Adds a unit that is at this position of the journal. The new values do not depend on the old
+    /// ones, so entries can be replayed on a table that already contains them.
+    fn link(&mut self, position: u64, log_point: LightQueueJournalOrderKey, unit: &LightQueueUnit) {
         if unit.is_first_in_queue {
-            (self.min_offset, self.min_phy_offset) = (unit.queue_offset, order.position());
+            self.min_offset = unit.queue_offset;
+            self.min_phy_offset = log_point.position();
         }
-        (self.max_offset, self.last_store_timestamp) =
-            (unit.queue_offset + 1, unit.store_timestamp);
+        self.max_offset = unit.queue_offset + 1;
+        self.last_store_timestamp = unit.store_timestamp;
         self.set_links(unit.links.iter().map(|_| position));
     }
 }
 
 impl LightQueueIndex {
-    /// Reads the table and the journal behind it. If they are damaged, the index is empty, and
-    /// [`Self::covered`] says so.
+    /// Reads the table and replays the journal after it. If they are damaged, the index is empty,
+    /// and [`Self::covered`] returns 0.
     pub(crate) fn open(
         dir: PathBuf,
         file_size: u64,
@@ -201,7 +218,9 @@ impl LightQueueIndex {
             queue_states: Mutex::default(),
         };
         index.load()?;
-        // A start without the setting must not take them for empty, and reset their consumers.
+
+        // Keep indexing existing non-lite queues even if the setting is off now. Otherwise they
+        // would look empty, and their consumers would be reset.
         index.indexes_non_lite_lmq |= index.count_of("") > 0;
         Ok(index)
     }
@@ -241,7 +260,8 @@ impl LightQueueIndex {
             .map(LightQueueStateAndHandle::info)
     }
 
-    /// See [`LightQueueMap::visit_page`].
+    /// Returns the offsets of one page of a parent topic's queues, and the next cursor. See
+    /// [`LightQueueMap::visit_page`].
     pub(crate) fn page(
         &self,
         parent: &str,
@@ -266,26 +286,29 @@ impl LightQueueIndex {
         head.is_some_and(|head| !head.is_empty() && head.min_phy_offset >= position)
     }
 
-    /// The handle of a queue, if it exists or somebody has one.
+    /// The handle of a queue, if the queue exists or has a handle already.
     pub(crate) fn find(&self, queue: &str) -> Option<Arc<ConsumeQueue>> {
         self.info(queue).map(|_| self.get(queue))
     }
 
-    /// The handle of a queue. The queue itself begins with its first unit.
+    /// Returns the handle of a queue, and creates the handle if necessary. The queue itself exists
+    /// only once it has a unit.
     pub(crate) fn get(&self, queue: &str) -> Arc<ConsumeQueue> {
         let mut heads = self.queue_states.lock();
         let row = heads.queues_by_name.get_or_default(queue);
         if let Some(handle) = &row.handle {
             return Arc::clone(handle);
         }
+
         let handle = Arc::new(ConsumeQueue {
             is_light_queue: true,
             ..ConsumeQueue::new(queue, 0, row.state.min_offset..row.state.max_offset)
         });
         row.handle = Some(Arc::clone(&handle));
         heads.handles_oldest_first.push_back(Arc::clone(&handle));
+
         if heads.handles_oldest_first.len() > CACHED_HANDLES {
-            // Two, so that the list shrinks again after many handles were in use at once.
+            // Close two, so that the list shrinks again after many handles were in use at once.
             heads.close_oldest_handle();
             heads.close_oldest_handle();
         }
@@ -307,6 +330,7 @@ impl LightQueueIndex {
         let log_point = LightQueueJournalOrderKey::at(unit.phy_offset as u64);
         let mut heads = self.queue_states.lock();
         heads.dispatched_until = log_point;
+
         heads.update(queue_name, |head| {
             if offset == REMOVED {
                 return self.replace(log_point, queue_name, head, LightQueueState::default());
@@ -314,9 +338,10 @@ impl LightQueueIndex {
             if !(0..i64::MAX).contains(&offset) {
                 return;
             }
-            let bridged = if head.is_empty() { 0 } else { MAX_FILLER_GAP };
-            if !(0..=bridged).contains(&(offset - head.max_offset)) {
-                // The queue was deleted and begins again, or this log lacks its earlier records.
+
+            let max_gap = if head.is_empty() { 0 } else { MAX_FILLER_GAP };
+            if !(0..=max_gap).contains(&(offset - head.max_offset)) {
+                // The queue was deleted and starts again, or this log lacks its earlier records.
                 self.replace(
                     log_point,
                     queue_name,
@@ -324,28 +349,31 @@ impl LightQueueIndex {
                     LightQueueState::empty(offset, timestamp),
                 );
             }
+
             for next in head.max_offset..=offset {
-                let unit = if next < offset { CqUnit::FILLER } else { unit };
+                let next_unit = if next < offset { CqUnit::FILLER } else { unit };
                 let entry = LightQueueJournalEntry {
                     commit_log_point: log_point,
                     queue_name,
                     payload: LightQueueJournalPayload::Unit(LightQueueUnit {
                         queue_offset: next,
-                        record_size: unit.size,
-                        tags_code: unit.tags_code,
+                        record_size: next_unit.size,
+                        tags_code: next_unit.tags_code,
                         store_timestamp: timestamp,
                         is_first_in_queue: head.is_empty(),
                         links: head.links(levels(next)),
                     }),
                 };
                 let position = self.journal.append(&entry);
-                if let LightQueueJournalPayload::Unit(unit) = &entry.payload {
-                    head.link(position, log_point, unit);
+                if let LightQueueJournalPayload::Unit(journal_unit) = &entry.payload {
+                    head.link(position, log_point, journal_unit);
                 }
             }
         });
     }
 
+    /// Replaces the head of a queue, and records both heads in the journal so that the change can
+    /// be undone.
     fn replace(
         &self,
         log_point: LightQueueJournalOrderKey,
@@ -363,26 +391,27 @@ impl LightQueueIndex {
         }
     }
 
-    /// Empties a queue, so that its next record gets the offset `end`; with 0 it does not exist any
-    /// more. Records that wait to become visible never enter it. Nothing may be appended or pushed
-    /// meanwhile.
+    /// Empties a queue, so that its next record gets the offset `end`. If `end` is 0, the queue no
+    /// longer exists. Records that are waiting to become visible never enter it. Nothing may be
+    /// appended or pushed meanwhile.
     pub(crate) fn restart(&self, queue: &str, end: i64, now: i64) {
         let mut heads = self.queue_states.lock();
         if let Some(row) = heads.queues_by_name.get_mut(queue) {
-            if let Some(busy) = row.handle.take_if(|h| h.end_offset() > h.max_offset()) {
-                busy.deleted.store(true, Ordering::Release);
+            if let Some(busy_handle) = row.handle.take_if(|h| h.end_offset() > h.max_offset()) {
+                busy_handle.deleted.store(true, Ordering::Release);
             } else if let Some(handle) = &row.handle {
                 handle.next_append_offset.store(end, Ordering::Relaxed);
             }
         }
-        let order = heads.dispatched_until;
+
+        let log_point = heads.dispatched_until;
         heads.update(queue, |head| {
-            self.replace(order, queue, head, LightQueueState::empty(end, now));
+            self.replace(log_point, queue, head, LightQueueState::empty(end, now));
         });
     }
 
-    /// Notes that all records below this position have been pushed. A store that never had a light
-    /// queue gets no file from this.
+    /// Records that all records below this position have been pushed. This creates no file in a
+    /// store that never had a light queue.
     pub(crate) fn cover(&self, position: u64) {
         let mut heads = self.queue_states.lock();
         if heads.dispatched_until < LightQueueJournalOrderKey::before(position) {
@@ -401,7 +430,7 @@ impl LightQueueIndex {
         }
     }
 
-    /// The index has all records below this position.
+    /// The position of the log below which the index has all records.
     pub(crate) fn covered(&self) -> u64 {
         self.queue_states.lock().dispatched_until.position()
     }
@@ -415,7 +444,8 @@ impl LightQueueIndex {
         self.journal.write()
     }
 
-    /// The same if there are many. For callers that add them faster than sends can.
+    /// Like [`Self::write`], but only if many entries are in memory. For callers that add entries
+    /// faster than producers can.
     pub(crate) fn write_if_large(&self) -> Result<(), StoreError> {
         self.journal.write_if_large()
     }
@@ -425,8 +455,8 @@ impl LightQueueIndex {
         self.journal.sync()
     }
 
-    /// Reads some of `count` units from `offset` on. Returns false, and no unit, if one of the
-    /// entries on the way to them is not in memory.
+    /// Reads up to `count` units from `offset` on, from memory only. Returns false and reads no
+    /// unit if one of the entries on the path to them is not in memory.
     pub(crate) fn units_in_memory(
         &self,
         queue: &str,
@@ -438,11 +468,12 @@ impl LightQueueIndex {
             let n = self.journal.read_from_memory(position, buffer);
             n.ok_or_else(|| io::ErrorKind::WouldBlock.into())
         };
-        let before = out.len();
-        self.read_units(read, queue, offset, count, out).is_ok() && out.len() > before
+        let previous_len = out.len();
+        self.read_units(read, queue, offset, count, out).is_ok() && out.len() > previous_len
     }
 
-    /// The same from memory and files. Returns none for an offset that the queue does not have.
+    /// Reads up to `count` units from `offset` on, from memory and files. Reads nothing if the
+    /// queue does not have that offset.
     pub(crate) fn units(
         &self,
         queue: &str,
@@ -462,7 +493,7 @@ impl LightQueueIndex {
         count: usize,
         out: &mut Vec<CqUnit>,
     ) -> io::Result<()> {
-        let (max, links) = match self
+        let (max, mut links) = match self
             .queue_states
             .lock()
             .queues_by_name
@@ -475,25 +506,28 @@ impl LightQueueIndex {
             _ => return Ok(()),
         };
         let end = max.min(offset.saturating_add(count.min(MAX_UNITS_PER_READ) as i64));
+
+        // The links point backwards, so read from the last unit to the first and then reverse them.
         let start = out.len();
         let mut from = max;
-        let mut links = links;
         for target in (offset..end).rev() {
-            let (order, unit) = seek(&read, queue, (from, &links), target).inspect_err(|_| {
-                out.truncate(start);
-            })?;
-            let found = CqUnit {
-                phy_offset: order.position() as i64,
+            let (log_point, unit) =
+                seek(&read, queue, (from, &links), target).inspect_err(|_| {
+                    out.truncate(start);
+                })?;
+            let cq_unit = CqUnit {
+                phy_offset: log_point.position() as i64,
                 size: unit.record_size,
                 tags_code: unit.tags_code,
             };
-            out.push(if found.is_filler() {
+            out.push(if cq_unit.is_filler() {
                 CqUnit::FILLER
             } else {
-                found
+                cq_unit
             });
             (from, links) = (target, unit.links);
         }
+
         out[start..].reverse();
         Ok(())
     }
@@ -513,15 +547,18 @@ fn seek(
         let entry = LightQueueJournalEntry::decode(&buffer[..n])
             .filter(|(entry, _)| entry.queue_name == queue);
         match entry.map(|(entry, _)| (entry.commit_log_point, entry.payload)) {
-            Some((order, LightQueueJournalPayload::Unit(unit))) if unit.queue_offset == offset => {
+            Some((log_point, LightQueueJournalPayload::Unit(unit)))
+                if unit.queue_offset == offset =>
+            {
                 if offset == target {
-                    return Ok((order, unit));
+                    return Ok((log_point, unit));
                 }
                 next = best_link(offset, &unit.links, target);
             }
             _ => break,
         }
     }
+
     Err(io::Error::new(
         io::ErrorKind::InvalidData,
         format!(

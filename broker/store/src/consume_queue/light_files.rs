@@ -1,4 +1,4 @@
-//! Light queues as files of their own, which Apache's broker has.
+//! Converts light queues from and to Apache's format, in which each has files of its own.
 
 use super::light::PAGE_QUEUES;
 use super::*;
@@ -9,13 +9,15 @@ impl ConsumeQueueStore {
         self.topics_except(|topic| !self.light_queue_index.owns(topic))
     }
 
-    /// Deletes those files. The index must have all records of the log. It takes from the files
-    /// what the log does not say: where queues end whose messages have all expired.
+    /// Moves light queues that have files of their own into the index, and deletes those files. The
+    /// index must already have all records of the log. Only what the log cannot tell is taken from
+    /// the files: the end offsets of queues whose messages have all expired.
     pub(crate) fn import_light_queues(&self, now: i64) -> Result<(), StoreError> {
         let names = self.light_queues_with_files();
         if names.is_empty() {
             return Ok(());
         }
+
         for name in &names {
             let end = self.find_in_files(name, 0)?.map_or(0, |q| q.max_offset());
             if self.light_queue_index.info(name).is_none() {
@@ -24,7 +26,8 @@ impl ConsumeQueueStore {
         }
         self.light_queue_index.write()?;
         self.light_queue_index.sync()?;
-        // Each deletion looks at all open files.
+
+        // Close the cached files first, because each deletion scans all of them.
         self.open_files.lock().files_by_queue_and_position.clear();
         tracing::info!(
             queues = names.len(),
@@ -33,17 +36,18 @@ impl ConsumeQueueStore {
         names.iter().try_for_each(|name| self.delete_topic(name))
     }
 
+    /// Writes and syncs files in Apache's format for all light queues of the index.
     pub(crate) fn export_light_queues(&self) -> Result<(), StoreError> {
         for parent in self.light_queue_index.parents() {
-            let mut cursor = Some(0);
-            while let Some(at) = cursor {
-                let (page, next) = self.light_queue_index.page(&parent, at, PAGE_QUEUES);
+            let mut next_cursor = Some(0);
+            while let Some(cursor) = next_cursor {
+                let (page, next) = self.light_queue_index.page(&parent, cursor, PAGE_QUEUES);
                 for (name, info) in page {
                     self.export(&name, info.min_offset, info.max_offset)?;
                 }
                 self.write_dirty(u64::MAX)?;
                 self.sync()?;
-                cursor = next;
+                next_cursor = next;
             }
         }
         Ok(())
@@ -52,7 +56,8 @@ impl ConsumeQueueStore {
     fn export(&self, name: &str, min: i64, max: i64) -> Result<(), StoreError> {
         let queue = Arc::new(self.new_queue(name, 0));
         if min == max && max > 0 {
-            // Only a unit says where a queue ends. This one names a record that has expired.
+            // In a file, only a unit can record where a queue ends. Write one that points to an
+            // expired record.
             let expired = CqUnit {
                 phy_offset: 0,
                 size: 1,
@@ -60,16 +65,17 @@ impl ConsumeQueueStore {
             };
             return self.push(&queue, max - 1, expired);
         }
+
         let mut offset = min;
         let mut units = Vec::new();
         loop {
-            let read = self
-                .light_queue_index
-                .units(name, offset, usize::MAX, &mut units);
-            read.map_err(|e| StoreError::io("read", name, e))?;
+            self.light_queue_index
+                .units(name, offset, usize::MAX, &mut units)
+                .map_err(|e| StoreError::io("read", name, e))?;
             if units.is_empty() {
                 return Ok(());
             }
+
             for unit in units.drain(..) {
                 self.push(&queue, offset, unit)?;
                 offset += 1;
@@ -81,5 +87,5 @@ impl ConsumeQueueStore {
     }
 }
 
-/// Most units that an export keeps in memory.
+/// Maximum number of units that an export keeps in memory.
 const EXPORT_BATCH: usize = 64 << 10;

@@ -1,4 +1,4 @@
-//! Assigns a new record its offsets in light queues (upstream `RecordLmqDispatchPlan`).
+//! Assigns a new record its offsets in light queues (upstream `LmqDispatch`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ pub(crate) type BatchRecordCountsByLmqName = HashMap<Box<str>, i64>;
 pub(crate) struct RecordLmqDispatchPlan {
     /// The record's properties. [`RecordLmqDispatchPlan::assign_offsets`] adds the offsets.
     pub(crate) properties: Vec<u8>,
-    /// Length without the offsets.
+    /// Length of [`Self::properties`] without the offsets.
     properties_len_without_offsets: usize,
-    /// Number of names, including those that name no light queue.
+    /// Number of names in the property [`NAMES`], including those that name no light queue.
     listed_queue_name_count: usize,
     pub(crate) queues: SmallVec<[LmqDispatchTarget; 1]>,
-    /// The record removes the queues instead of entering them.
+    /// Whether the record removes [`Self::queues`] instead of entering them.
     pub(crate) is_queue_removal: bool,
 }
 
@@ -37,14 +37,17 @@ pub(crate) struct LmqDispatchTarget {
 }
 
 impl RecordLmqDispatchPlan {
-    /// Finds the light queues that the properties name. New ones may raise their number to `limit`.
-    /// `named` is `None` if the append has no other record.
+    /// Finds the light queues that the properties name. Fails if new queues would raise the number
+    /// of light queues above `limit`.
+    ///
+    /// `batch_counts` counts the earlier records of the same append. It is `None` if the append has
+    /// no other record.
     pub(crate) fn from_properties(
         queues: &ConsumeQueueStore,
         limit: usize,
         topic: &str,
         properties: &[u8],
-        mut named: Option<&mut BatchRecordCountsByLmqName>,
+        mut batch_counts: Option<&mut BatchRecordCountsByLmqName>,
     ) -> Result<Option<Box<Self>>, PutError> {
         if NAMED.find(properties).is_none() || !may_be_in_light_queues(topic) {
             return Ok(None);
@@ -52,53 +55,49 @@ impl RecordLmqDispatchPlan {
         let Some(names) = record::property(properties, NAMES) else {
             return Ok(None);
         };
-        // Offsets of an earlier place of this message are replaced.
-        let mut own = Vec::with_capacity(properties.len() + 64);
-        let mut start = 0;
-        for end in memchr::memchr_iter(2, properties).chain([properties.len()]) {
-            let entry = &properties[start..end];
-            if !entry.is_empty() && !record::is_property(entry, OFFSETS) {
-                own.extend_from_slice(entry);
-                own.push(2);
-            }
-            start = end + 1;
-        }
-        let mut found = SmallVec::new();
-        let mut new = 0;
+
+        let kept_properties = without_offsets(properties);
+
+        let mut targets = SmallVec::new();
+        let mut new_queue_count = 0;
         for (name_index, name) in
             light_queues(&names).filter(|(_, name)| queues.light_queue_index.owns(name))
         {
             let queue = queues.light_queue_index.get(name);
             if limit != usize::MAX && queue.end_offset() == 0 {
-                new += 1;
-                if queues.light_queue_index.count() + new > limit {
+                new_queue_count += 1;
+                if queues.light_queue_index.count() + new_queue_count > limit {
                     return Err(PutError::TooManyLightQueues(limit));
                 }
             }
-            let earlier_in_batch = named.as_mut().map_or(0, |named| {
-                let count = named.entry(name.into()).or_default();
-                std::mem::replace(count, *count + 1)
-            });
-            found.push(LmqDispatchTarget {
+
+            let mut earlier_in_batch = 0;
+            if let Some(counts) = batch_counts.as_mut() {
+                let count = counts.entry(name.into()).or_default();
+                earlier_in_batch = *count;
+                *count += 1;
+            }
+            targets.push(LmqDispatchTarget {
                 index_in_dispatch_property: name_index,
                 queue,
                 earlier_records_in_batch: earlier_in_batch,
             });
         }
-        if found.is_empty() {
+        if targets.is_empty() {
             return Ok(None);
         }
+
         Ok(Some(Box::new(Self {
-            properties_len_without_offsets: own.len(),
-            properties: own,
+            properties_len_without_offsets: kept_properties.len(),
+            properties: kept_properties,
             listed_queue_name_count: 1 + memchr::memchr_iter(SEPARATOR as u8, names.as_bytes())
                 .count(),
-            queues: found,
+            queues: targets,
             is_queue_removal: false,
         })))
     }
 
-    /// For a record with these properties that removes these queues.
+    /// The plan for a record with these properties that removes these queues.
     pub(crate) fn removal(
         properties: &[u8],
         queues: impl Iterator<Item = Arc<ConsumeQueue>>,
@@ -134,27 +133,46 @@ impl RecordLmqDispatchPlan {
         if self.is_queue_removal {
             return Ok(());
         }
+
         let out = &mut self.properties;
         out.truncate(self.properties_len_without_offsets);
         out.extend_from_slice(OFFSETS.as_bytes());
         out.push(1);
         let mut queues = self.queues.iter().peekable();
-        for at in 0..self.listed_queue_name_count {
-            if at > 0 {
+        for name_index in 0..self.listed_queue_name_count {
+            if name_index > 0 {
                 out.push(SEPARATOR as u8);
             }
             // Upstream needs a number for each name.
-            let offset = queues.next_if(|queue| queue.index_in_dispatch_property == at);
-            let offset = offset.map_or(0, |light| {
+            let target = queues.next_if(|queue| queue.index_in_dispatch_property == name_index);
+            let offset = target.map_or(0, |light| {
                 light.queue.end_offset() + light.earlier_records_in_batch
             });
             out.extend_from_slice(itoa::Buffer::new().format(offset).as_bytes());
         }
         out.push(2);
+
         if out.len() <= MAX_PROPERTIES {
             Ok(())
         } else {
             Err(PutError::PropertiesTooLong(out.len()))
         }
     }
+}
+
+/// Copies properties without the property [`OFFSETS`]. A message that was stored before may have
+/// it, and gets new offsets now.
+#[inline]
+fn without_offsets(properties: &[u8]) -> Vec<u8> {
+    let mut copy = Vec::with_capacity(properties.len() + 64);
+    let mut start = 0;
+    for end in memchr::memchr_iter(2, properties).chain([properties.len()]) {
+        let entry = &properties[start..end];
+        if !entry.is_empty() && !record::is_property(entry, OFFSETS) {
+            copy.extend_from_slice(entry);
+            copy.push(2);
+        }
+        start = end + 1;
+    }
+    copy
 }

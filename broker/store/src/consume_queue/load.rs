@@ -3,6 +3,7 @@
 use super::*;
 
 impl ConsumeQueueStore {
+    /// Returns the queue in `slot`. On first use, reads its files and repairs them from the log.
     pub(super) fn load(
         &self,
         slot: &RwLock<LazyConsumeQueue>,
@@ -12,13 +13,18 @@ impl ConsumeQueueStore {
         if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
             return Ok(queue.clone());
         }
-        let mut slot = slot.write();
-        let end_if_empty = match &*slot {
+
+        // Check again under the write lock, because another thread may just have loaded the queue.
+        let mut slot_state = slot.write();
+        let end_if_empty = match &*slot_state {
             LazyConsumeQueue::Loaded(queue) => return Ok(queue.clone()),
             LazyConsumeQueue::Listed { end_if_empty } => *end_if_empty,
         };
+
         let queue = Arc::new(self.new_queue(topic, queue_id));
         self.recover(&queue)?;
+
+        // Rebuild from the log what the files should contain but do not.
         let key = (topic.to_owned(), queue_id);
         let expected = self.checkpointed_ranges.lock().get(&key).copied();
         if self.is_head_missing(&queue, expected.as_ref())? {
@@ -28,30 +34,38 @@ impl ConsumeQueueStore {
             self.rebuild(&queue)?;
         }
         if queue.min_offset() == queue.max_offset() && queue.max_offset() < end_if_empty {
-            if queue.has_files() {
-                // They are left from a former log.
-                self.restart_queue(&queue, end_if_empty)?;
-            }
-            let mut inner = queue.inner.lock();
-            (
-                inner.written_until_queue_offset,
-                inner.cached_tail_start_offset,
-            ) = (end_if_empty, end_if_empty);
-            for offset in [
-                &queue.min_offset,
-                &queue.max_offset,
-                &queue.next_append_offset,
-            ] {
-                offset.store(end_if_empty, Ordering::Release);
-            }
+            self.continue_empty_queue_at(&queue, end_if_empty)?;
         }
-        // Not earlier: after an error, the next attempt needs it again.
+
+        // Remove the expected range only now, because after an error the next attempt needs it
+        // again.
         self.checkpointed_ranges.lock().remove(&key);
+
         if let Some(listener) = self.on_load.get() {
             listener(&queue);
         }
-        *slot = LazyConsumeQueue::Loaded(queue.clone());
+        *slot_state = LazyConsumeQueue::Loaded(queue.clone());
         Ok(queue)
+    }
+
+    /// Makes a queue without readable units continue at the offset `end`.
+    fn continue_empty_queue_at(&self, queue: &ConsumeQueue, end: i64) -> Result<(), StoreError> {
+        if queue.has_files() {
+            // The files are left over from a former log.
+            self.restart_queue(queue, end)?;
+        }
+
+        let mut inner = queue.inner.lock();
+        inner.written_until_queue_offset = end;
+        inner.cached_tail_start_offset = end;
+        for offset in [
+            &queue.min_offset,
+            &queue.max_offset,
+            &queue.next_append_offset,
+        ] {
+            offset.store(end, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// Finds the queue's last valid unit: it is in a file, within the log, and the record it points
@@ -59,79 +73,18 @@ impl ConsumeQueueStore {
     pub(super) fn recover(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let io = |e| StoreError::io("read", &queue.dir, e);
         let mut inner = queue.inner.lock();
-        let listing = self.open_with_cache_as_reserve(|| numbered_files(&queue.dir));
-        inner.file_start_positions = listing.map_err(io)?;
-        inner
+        inner.file_start_positions = self.usable_files(queue).map_err(io)?;
+
+        let first = inner
             .file_start_positions
-            .retain(|base| base % self.file_size == 0);
-        // Use only the newest files without a gap between them.
-        let adjoining = inner
-            .file_start_positions
-            .windows(2)
-            .rposition(|w| w[1] != w[0] + self.file_size)
-            .map_or(0, |i| i + 1);
-        inner.file_start_positions.drain(..adjoining);
-        let mut short = 0;
-        for (i, base) in inner.file_start_positions.iter().enumerate() {
-            // Restore the length of a truncated file, because upstream refuses short files. Its
-            // missing units are rebuilt.
-            let path = queue.dir.join(file_name(*base));
-            if fs::metadata(&path).map_err(io)?.len() < self.file_size {
-                OpenOptions::new()
-                    .write(true)
-                    .open(&path)
-                    .and_then(|f| f.set_len(self.file_size))
-                    .map_err(io)?;
-                if i + 1 < inner.file_start_positions.len() {
-                    short = i + 1;
-                }
-            }
-        }
-        // A truncated file before the last one is treated as missing, together with all files
-        // before it.
-        inner.file_start_positions.drain(..short);
-        let per_file = (self.file_size / UNIT as u64) as i64;
-        let mut end = 0;
-        let mut first = 0;
-        if let Some(&base) = inner.file_start_positions.first() {
-            first = (base / UNIT as u64) as i64;
-            end = first;
-            for &base in inner.file_start_positions.iter().rev() {
-                let start = (base / UNIT as u64) as i64;
-                let n = partition(0, per_file, |i| {
-                    let unit = self.unit_on_file(queue, start + i);
-                    unit.map(|unit| unit.is_some_and(CqUnit::is_written))
-                })
-                .map_err(io)?;
-                if n > 0 {
-                    end = start + n;
-                    break;
-                }
-            }
-        }
-        let log_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
-        end = partition(first, end, |i| {
-            let unit = self.unit_on_file(queue, i);
-            unit.map(|unit| unit.is_some_and(|u| u.end() <= log_end))
-        })
-        .map_err(io)?;
-        // A power cut can lose pages in the middle, which then read as zeros and can mislead the
-        // binary search above. So check the last unit and go back until it is valid.
-        while end > first {
-            match self.unit_on_file(queue, end - 1).map_err(io)? {
-                Some(unit)
-                    if unit.is_written()
-                        && !unit.is_filler()
-                        && unit.end() <= log_end
-                        && self
-                            .points_at_its_record(queue, end - 1, unit)
-                            .map_err(io)? =>
-                {
-                    break;
-                }
-                _ => end -= 1,
-            }
-        }
+            .first()
+            .map_or(0, |base| (base / UNIT as u64) as i64);
+        let written_end = self
+            .find_written_end(queue, &inner.file_start_positions)
+            .map_err(io)?
+            .unwrap_or(first);
+        let end = self.find_valid_end(queue, first, written_end).map_err(io)?;
+
         if end == first {
             // The files contain no valid unit. Remove them; new ones are written from the log.
             for base in std::mem::take(&mut inner.file_start_positions) {
@@ -143,20 +96,102 @@ impl ConsumeQueueStore {
                 fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
+
         inner.cached_tail_start_offset = end;
         inner.written_until_queue_offset = end;
         queue.next_append_offset.store(end, Ordering::Relaxed);
         queue.max_offset.store(end, Ordering::Release);
         let files = inner.file_start_positions.clone();
         drop(inner);
+
         self.zero_after_end(queue, end, &files)
             .map_err(|e| StoreError::io("cut", &queue.dir, e))?;
         self.correct_min(queue, self.log.min_offset())
     }
 
-    /// Writes zeros behind the end. A power cut can lose a page and keep later ones. Those old
-    /// units would become visible again when the gap is filled, and could no longer be checked once
-    /// retention has deleted their records.
+    /// Returns the start positions of the queue's files that can be used, and restores the length
+    /// of truncated files.
+    fn usable_files(&self, queue: &ConsumeQueue) -> io::Result<Vec<u64>> {
+        let mut bases = self.open_with_cache_as_reserve(|| numbered_files(&queue.dir))?;
+        bases.retain(|base| base % self.file_size == 0);
+
+        // Use only the newest files without a gap between them.
+        let first_after_gap = bases
+            .windows(2)
+            .rposition(|w| w[1] != w[0] + self.file_size)
+            .map_or(0, |i| i + 1);
+        bases.drain(..first_after_gap);
+
+        // Restore the length of a truncated file, because upstream rejects short files. Its missing
+        // units are rebuilt.
+        let mut unusable_count = 0;
+        for (i, base) in bases.iter().enumerate() {
+            let path = queue.dir.join(file_name(*base));
+            if fs::metadata(&path)?.len() < self.file_size {
+                OpenOptions::new()
+                    .write(true)
+                    .open(&path)?
+                    .set_len(self.file_size)?;
+                if i + 1 < bases.len() {
+                    unusable_count = i + 1;
+                }
+            }
+        }
+
+        // A truncated file before the last one is treated as missing, together with all files
+        // before it.
+        bases.drain(..unusable_count);
+        Ok(bases)
+    }
+
+    /// Returns the offset after the last written unit in the files that start at `bases`, or `None`
+    /// if they have no unit.
+    fn find_written_end(&self, queue: &ConsumeQueue, bases: &[u64]) -> io::Result<Option<i64>> {
+        let units_per_file = (self.file_size / UNIT as u64) as i64;
+        for &base in bases.iter().rev() {
+            let start = (base / UNIT as u64) as i64;
+            let written_count = partition(0, units_per_file, |i| {
+                self.unit_on_file(queue, start + i)
+                    .map(|unit| unit.is_some_and(CqUnit::is_written))
+            })?;
+            if written_count > 0 {
+                return Ok(Some(start + written_count));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the offset after the last valid unit in `first..written_end`, or `first` if there is
+    /// none.
+    fn find_valid_end(
+        &self,
+        queue: &ConsumeQueue,
+        first: i64,
+        written_end: i64,
+    ) -> io::Result<i64> {
+        let log_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
+        let mut end = partition(first, written_end, |offset| {
+            self.unit_on_file(queue, offset)
+                .map(|unit| unit.is_some_and(|u| u.end() <= log_end))
+        })?;
+
+        // A power cut can lose pages in the middle, which then read as zeros and can mislead the
+        // binary search above. So check the last unit and go back until it is valid.
+        while end > first {
+            if let Some(unit) = self.unit_on_file(queue, end - 1)? {
+                let is_in_log = unit.is_written() && !unit.is_filler() && unit.end() <= log_end;
+                if is_in_log && self.points_at_its_record(queue, end - 1, unit)? {
+                    break;
+                }
+            }
+            end -= 1;
+        }
+        Ok(end)
+    }
+
+    /// Writes zeros after the queue's end. A power cut can lose a page and keep later ones. Those
+    /// old units would become visible again when the gap is filled, and could no longer be checked
+    /// once retention has deleted their records.
     pub(super) fn zero_after_end(
         &self,
         queue: &ConsumeQueue,
@@ -167,13 +202,18 @@ impl ConsumeQueueStore {
         for &base in files.iter().filter(|base| **base + self.file_size > end) {
             let file = self.file(queue, base, false)?;
             let from = end.max(base) - base;
-            let page = from.next_multiple_of(PAGE as u64).min(self.file_size);
-            let mut rest = [0; PAGE];
-            let rest = &mut rest[..(page - from) as usize];
-            let n = read_full_at(&file, rest, from)?;
-            if rest[..n].iter().any(|b| *b != 0)
-                || page < self.file_size && crate::fs::platform::has_data_from(&file, page)
-            {
+
+            // Read the rest of this page. For the later pages, ask the file system whether they
+            // have data.
+            let page_end = from.next_multiple_of(PAGE as u64).min(self.file_size);
+            let mut buffer = [0; PAGE];
+            let rest_of_page = &mut buffer[..(page_end - from) as usize];
+            let n = read_full_at(&file, rest_of_page, from)?;
+            let has_leftovers = rest_of_page[..n].iter().any(|b| *b != 0)
+                || (page_end < self.file_size
+                    && crate::fs::platform::has_data_from(&file, page_end));
+
+            if has_leftovers {
                 tracing::debug!(topic = %queue.topic, queue_id = queue.queue_id, end, "removed invalid units at the end");
                 zero_from(&*self.disk, &file, from, self.file_size)?;
             }
@@ -188,6 +228,7 @@ impl ConsumeQueueStore {
             .map_or(0, CqUnit::end)
             .max(self.log.min_offset());
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max_offset = queue.max_offset(), from, "a damaged consume queue is rebuilt");
+
         let log_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
         crate::commit_log::scan::scan(
             &self.log,
@@ -206,7 +247,9 @@ impl ConsumeQueueStore {
             },
         )?;
         self.sync_next_offset(queue);
-        // Our own offsets already say that these units are on disk, and retention relies on that.
+
+        // Write and sync the units now. The file `offsets` already says that they are on disk, and
+        // retention relies on that.
         let io = |e| StoreError::io("write", &queue.dir, e);
         self.write_queue(&mut self.flush_state.lock(), queue)
             .map_err(io)?;
@@ -215,6 +258,7 @@ impl ConsumeQueueStore {
             let file = self.file(queue, base, false).map_err(io)?;
             self.disk.sync_data(&file).map_err(io)?;
         }
+
         self.correct_min(queue, self.log.min_offset())
     }
 
@@ -229,22 +273,26 @@ impl ConsumeQueueStore {
         queue: &ConsumeQueue,
         expected: Option<&CheckpointedQueueOffsetRange>,
     ) -> Result<bool, StoreError> {
-        let first = {
+        let first_in_files = {
             let inner = queue.inner.lock();
             inner
                 .file_start_positions
                 .first()
                 .map(|base| (base / UNIT as u64) as i64)
         };
-        let Some(first) = first.filter(|first| *first > 0 && *first < queue.max_offset()) else {
+        let Some(first) = first_in_files.filter(|first| *first > 0 && *first < queue.max_offset())
+        else {
             return Ok(false);
         };
-        Ok(
-            expected.is_none_or(|expected| expected.first_offset < first)
-                && self.unit(queue, first)?.is_some_and(|unit| {
-                    !unit.is_filler() && unit.phy_offset as u64 > self.log.min_offset()
-                }),
-        )
+
+        let may_have_had_earlier_files =
+            expected.is_none_or(|expected| expected.first_offset < first);
+        if !may_have_had_earlier_files {
+            return Ok(false);
+        }
+        Ok(self.unit(queue, first)?.is_some_and(|unit| {
+            !unit.is_filler() && unit.phy_offset as u64 > self.log.min_offset()
+        }))
     }
 
     /// Rebuilds the units before the queue's first file from the log, if their records still exist.
@@ -258,6 +306,7 @@ impl ConsumeQueueStore {
         let to = self
             .unit(queue, first)?
             .map_or(0, |unit| unit.phy_offset as u64);
+
         // Collect offsets without gaps up to the first existing unit. If the offsets start again,
         // the topic was deleted and created again, so drop the earlier ones.
         let mut begin = first;
@@ -271,7 +320,8 @@ impl ConsumeQueueStore {
                     return Ok(());
                 };
                 if offset != begin + units.len() as i64 {
-                    (begin, units) = (offset, Vec::new());
+                    begin = offset;
+                    units = Vec::new();
                 }
                 units.push(CqUnit {
                     phy_offset: position as i64,
@@ -284,12 +334,26 @@ impl ConsumeQueueStore {
         if units.is_empty() || begin < 0 || begin + units.len() as i64 != first {
             return Ok(());
         }
+
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, from = begin, to = first, "the first files of a consume queue are missing: they are rebuilt");
+        self.prepend_units(queue, begin, &units)?;
+        self.correct_min(queue, self.log.min_offset())
+    }
+
+    /// Writes and syncs new files for `units`, which start at the offset `begin` and end where the
+    /// queue's first file starts.
+    fn prepend_units(
+        &self,
+        queue: &ConsumeQueue,
+        begin: i64,
+        units: &[CqUnit],
+    ) -> Result<(), StoreError> {
         let io = |e| StoreError::io("write", &queue.dir, e);
-        let work = self.flush_state.lock();
-        // Write the last file first. After a crash, the next start then still detects that files
+        let _work = self.flush_state.lock();
+
+        // Write the last file first. After a crash, the next startup then still detects that files
         // are missing.
-        let mut to = first;
+        let mut to = begin + units.len() as i64;
         while to > begin {
             let base = (to - 1) as u64 * UNIT as u64 / self.file_size * self.file_size;
             let from = begin.max((base / UNIT as u64) as i64);
@@ -299,16 +363,16 @@ impl ConsumeQueueStore {
             for unit in &units[(from - begin) as usize..(to - begin) as usize] {
                 bytes.extend_from_slice(&unit.encode());
             }
+
             let file = self.file(queue, base, true).map_err(io)?;
-            // Our own offsets already say that these units are on disk.
+            // Sync now, because the file `offsets` already says that these units are on disk.
             write_all_at(&*self.disk, &file, &bytes, 0)
                 .and_then(|()| self.disk.sync_data(&file))
                 .map_err(io)?;
             queue.inner.lock().file_start_positions.insert(0, base);
             to = from;
         }
-        drop(work);
-        self.correct_min(queue, self.log.min_offset())
+        Ok(())
     }
 
     pub(crate) fn set_expected(&self, expected: CheckpointedQueueOffsetRanges) {
@@ -320,7 +384,8 @@ impl ConsumeQueueStore {
         !self.checkpointed_ranges.lock().is_empty()
     }
 
-    /// The end of each loaded queue that has ever had a message.
+    /// The end offset of each loaded queue that has ever had a message, by its
+    /// [`instance_id`](ConsumeQueue::instance_id).
     pub(crate) fn ends(&self) -> HashMap<u64, i64> {
         let mut ends = HashMap::new();
         for queues in self.queues_by_topic.read().values() {
@@ -335,36 +400,41 @@ impl ConsumeQueueStore {
         ends
     }
 
-    /// The content of every queue that is certain after a sync, for the table of queues. For loaded
-    /// queues it is limited to `ends`, which the caller read before our own offsets. Later units
-    /// lie behind those offsets, and losing them is not damage.
+    /// The range of offsets that each queue is certain to have after a sync, for the table of
+    /// queues. For loaded queues it is limited to `ends`, which the caller read before the
+    /// positions for the file `offsets`. Later units lie past those positions, so losing them is
+    /// not damage.
     pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> CheckpointedQueueOffsetRanges {
-        let mut reached = self.checkpointed_ranges.lock().clone();
+        let mut ranges = self.checkpointed_ranges.lock().clone();
         for (topic, queues) in self.queues_by_topic.read().iter() {
             for (queue_id, slot) in queues {
                 if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
-                    // Use `written_offset` and not `max_offset`, because units that arrived since
-                    // then are not synced.
+                    // Use `written_until_queue_offset` and not `max_offset`, because units that
+                    // have not been written are not synced either.
                     let inner = queue.inner.lock();
                     let Some(base) = inner.file_start_positions.first() else {
                         continue;
                     };
+
                     let end = ends
                         .get(&queue.instance_id)
                         .map_or(0, |end| inner.written_until_queue_offset.min(*end));
                     if end > 0 {
-                        let extent = CheckpointedQueueOffsetRange {
+                        let range = CheckpointedQueueOffsetRange {
                             first_offset: (base / UNIT as u64) as i64,
                             max_offset: end,
                         };
-                        reached.insert((topic.to_string(), *queue_id), extent);
+                        ranges.insert((topic.to_string(), *queue_id), range);
                     }
                 }
             }
         }
-        reached
+        ranges
     }
 
+    /// Whether the record that `unit` points to has this queue and offset. Also returns true if
+    /// there is no record to check, because the unit is a filler or the record has expired or is
+    /// lost.
     pub(super) fn points_at_its_record(
         &self,
         queue: &ConsumeQueue,
@@ -375,14 +445,18 @@ impl ConsumeQueueStore {
         if unit.is_filler() || position < self.log.min_offset() || self.log.is_lost(position) {
             return Ok(true);
         }
+
+        // A record has its offsets in light queues in its properties, so read all of it.
         if is_light_queue(&queue.topic) {
             let mut bytes = vec![0; unit.size as usize];
             let n = self.log.read(position, &mut bytes)?;
             let record =
                 StoredRecord::parse(&bytes[..n], false).filter(|r| r.phy_offset == position);
-            let found = record.and_then(|record| record.offset_in(&queue.topic, queue.queue_id));
-            return Ok(found == Some(offset));
+            let record_offset =
+                record.and_then(|record| record.offset_in(&queue.topic, queue.queue_id));
+            return Ok(record_offset == Some(offset));
         }
+
         let mut head = [0; record::PHY_OFFSET_AT + 8];
         let n = self.log.read(unit.phy_offset as u64, &mut head)?;
         Ok(n == head.len()

@@ -9,28 +9,31 @@ pub struct ConsumeQueue {
     /// Java hash of `topic#`, the common prefix of the topic's index keys.
     pub(super) index_key_prefix_hash: i32,
     pub(super) instance_id: u64,
-    /// Only a handle: the units are in the [index of the light queues](super::light).
+    /// If true, this is only a handle, and the units are in the [index of the light
+    /// queues](super::light).
     pub(crate) is_light_queue: bool,
     pub(super) dir: PathBuf,
     /// Next offset to assign. Changed only under the append lock, or by recovery.
     pub(super) next_append_offset: AtomicI64,
     pub(super) min_offset: AtomicI64,
-    /// min <= max <= next.
+    /// The offset of the next visible record. It is at least [`min_offset`](field@Self::min_offset)
+    /// and at most [`Self::next_append_offset`].
     pub(super) max_offset: AtomicI64,
-    /// The queue is in the list of queues with unwritten units.
+    /// Whether the queue is in [`ConsumeQueueStore::dirty_queues`].
     pub(super) has_unwritten_units: AtomicBool,
     pub(super) deleted: AtomicBool,
-    /// [`REFUSED`] and [`WATCHED`].
+    /// A bit set of [`REFUSED`] and [`WATCHED`].
     pub(super) append_control_flags: AtomicU8,
     pub(super) inner: Mutex<ConsumeQueueInner>,
 }
 
 #[derive(Default)]
 pub(super) struct ConsumeQueueInner {
-    /// Units `tail_start..max`.
+    /// The units from [`Self::cached_tail_start_offset`] up to [`ConsumeQueue::max_offset`].
     pub(super) cached_tail_units: VecDeque<CqUnit>,
     pub(super) cached_tail_start_offset: i64,
-    /// Units below this are written to files. tail_start <= written, unless the queue is empty.
+    /// Units below this offset are written to files. It is at least
+    /// [`Self::cached_tail_start_offset`], unless the queue is empty.
     pub(super) written_until_queue_offset: i64,
     /// Positions of the files' first bytes, sorted.
     pub(super) file_start_positions: Vec<u64>,
@@ -77,7 +80,7 @@ impl ConsumeQueue {
         self.max_offset.load(Ordering::Acquire)
     }
 
-    /// The offset that the next appended record will get; at least `max_offset`.
+    /// The offset that the next appended record will get; at least [`Self::max_offset`].
     pub fn end_offset(&self) -> i64 {
         self.next_append_offset
             .load(Ordering::Relaxed)
@@ -88,7 +91,7 @@ impl ConsumeQueue {
         self.index_key_prefix_hash
     }
 
-    /// What an append has to know about this queue; 0 for nearly all queues.
+    /// The flags that an append must respect ([`REFUSED`], [`WATCHED`]); 0 for nearly all queues.
     pub(crate) fn flags(&self) -> u8 {
         self.append_control_flags.load(Ordering::Relaxed)
     }
@@ -102,8 +105,8 @@ impl ConsumeQueue {
         };
     }
 
-    /// Begins or ends that appends are compared with the newest records of the queue's keys. To
-    /// begin, call it under the append lock.
+    /// Sets whether appended records are compared with the newest records of the queue's keys.
+    /// Enable it only under the append lock.
     pub(crate) fn watch(&self, is_watched: bool) {
         self.mark(WATCHED, is_watched);
     }

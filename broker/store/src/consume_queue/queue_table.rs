@@ -3,8 +3,9 @@
 //!
 //! | magic 8 | index files 4, each: number of its name 8 | per queue: topic length 2, topic, queue id 4, first offset on file 8, max offset 8 | CRC 4 |
 //!
-//! The queues may be longer than `max_offset`. The table is only valid if our `offsets` are. It is
-//! deleted before an operation makes a queue shorter at its end or deletes the newest index files.
+//! A queue may be longer than its [`max_offset`](CheckpointedQueueOffsetRange::max_offset) in the
+//! table. The table is valid only if the file `offsets` is. It is deleted before an operation
+//! truncates a queue or deletes the newest index files.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -31,7 +32,7 @@ pub(crate) struct ConsumeQueueAndIndexManifest {
     pub(crate) index_file_names: Vec<u64>,
 }
 
-/// A table that is missing or damaged expects nothing.
+/// Reads the table. If it is missing or damaged, returns an empty table, which expects nothing.
 pub(crate) fn read(path: &Path) -> io::Result<ConsumeQueueAndIndexManifest> {
     let bytes = match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -50,46 +51,51 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ConsumeQueueAndIndexManifest> {
     if crc32fast::hash(content).to_be_bytes() != crc {
         return None;
     }
+
     let mut rest = content.strip_prefix(MAGIC)?;
     let mut take = |n: usize| {
         let (taken, left) = rest.split_at_checked(n)?;
         rest = left;
         Some(taken)
     };
-    let mut expected = ConsumeQueueAndIndexManifest::default();
-    let files = u32::from_be_bytes(take(4)?.try_into().ok()?);
-    for _ in 0..files {
+
+    let mut table = ConsumeQueueAndIndexManifest::default();
+    let file_count = u32::from_be_bytes(take(4)?.try_into().ok()?);
+    for _ in 0..file_count {
         let name = u64::from_be_bytes(take(8)?.try_into().ok()?);
-        expected.index_file_names.push(name);
+        table.index_file_names.push(name);
     }
+
     while let Some(len) = take(2) {
         let topic = take(usize::from(u16::from_be_bytes(len.try_into().ok()?)))?;
         let topic = std::str::from_utf8(topic).ok()?.to_owned();
         let queue_id = i32::from_be_bytes(take(4)?.try_into().ok()?);
         let first_offset = i64::from_be_bytes(take(8)?.try_into().ok()?);
         let max_offset = i64::from_be_bytes(take(8)?.try_into().ok()?);
-        let extent = CheckpointedQueueOffsetRange {
+        let range = CheckpointedQueueOffsetRange {
             first_offset,
             max_offset,
         };
-        expected.queues.insert((topic, queue_id), extent);
+        table.queues.insert((topic, queue_id), range);
     }
-    Some(expected)
+    Some(table)
 }
 
-pub(crate) fn write(path: &Path, expected: &ConsumeQueueAndIndexManifest) -> io::Result<()> {
+pub(crate) fn write(path: &Path, table: &ConsumeQueueAndIndexManifest) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
-    bytes.extend_from_slice(&(expected.index_file_names.len() as u32).to_be_bytes());
-    for name in &expected.index_file_names {
+    bytes.extend_from_slice(&(table.index_file_names.len() as u32).to_be_bytes());
+    for name in &table.index_file_names {
         bytes.extend_from_slice(&name.to_be_bytes());
     }
-    for ((topic, queue_id), extent) in &expected.queues {
+
+    for ((topic, queue_id), range) in &table.queues {
         bytes.extend_from_slice(&(topic.len() as u16).to_be_bytes());
         bytes.extend_from_slice(topic.as_bytes());
         bytes.extend_from_slice(&queue_id.to_be_bytes());
-        bytes.extend_from_slice(&extent.first_offset.to_be_bytes());
-        bytes.extend_from_slice(&extent.max_offset.to_be_bytes());
+        bytes.extend_from_slice(&range.first_offset.to_be_bytes());
+        bytes.extend_from_slice(&range.max_offset.to_be_bytes());
     }
+
     bytes.extend_from_slice(&crc32fast::hash(&bytes).to_be_bytes());
     crate::fs::slot_file::replace_file(path, &bytes)
 }

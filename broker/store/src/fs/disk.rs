@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::path::Path;
 
-/// Writes and syncs of log, queue and index files, and the removal of their pages from the page
-/// cache; reads of the log. Everything else uses `std::fs`.
+/// The file operations that tests can replace: writing and syncing log, queue and index files,
+/// evicting their pages from the page cache, and reading the log. Everything else uses `std::fs`.
 pub trait Disk: Send + Sync + 'static {
     /// Reads until the buffer is full or the file ends. Returns the number of bytes read.
     ///
@@ -15,7 +15,8 @@ pub trait Disk: Send + Sync + 'static {
     fn read_at(&self, file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         read_full_at(file, buffer, position)
     }
-    /// May write fewer bytes than given, like `pwritev`.
+    /// Writes `buffers` at `position`, and returns the number of bytes written. Like `pwritev`, it
+    /// may write fewer bytes than given.
     ///
     /// # Errors
     ///
@@ -77,8 +78,8 @@ pub struct RealDisk;
 
 impl Disk for RealDisk {
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
-        if let [one] = buffers {
-            return std::os::unix::fs::FileExt::write_at(file, one, position);
+        if let [buffer] = buffers {
+            return std::os::unix::fs::FileExt::write_at(file, buffer, position);
         }
         Ok(rustix::io::pwritev(file, buffers, position)?)
     }
@@ -110,40 +111,50 @@ pub(crate) fn write_all_at(
     Ok(())
 }
 
-/// Fills a file with zeros from `at` on, without changing its length.
-pub(crate) fn zero_from(disk: &dyn Disk, file: &File, mut at: u64, end: u64) -> io::Result<()> {
-    if at >= end || crate::fs::platform::punch_hole(file, at, end - at) {
+/// Fills a file with zeros from `position` on, without changing its length.
+pub(crate) fn zero_from(
+    disk: &dyn Disk,
+    file: &File,
+    mut position: u64,
+    end: u64,
+) -> io::Result<()> {
+    if position >= end || crate::fs::platform::punch_hole(file, position, end - position) {
         return Ok(());
     }
+
     // The file system does not support holes. Overwrite only what is not zero already.
     const STEP: u64 = 1 << 20;
     let mut buffer = vec![0u8; STEP as usize];
     let zeros = vec![0u8; STEP as usize];
-    while at < end {
-        let wanted = (end - at).min(STEP) as usize;
-        let n = read_full_at(file, &mut buffer[..wanted], at)?;
+
+    while position < end {
+        let step_len = (end - position).min(STEP) as usize;
+        let n = read_full_at(file, &mut buffer[..step_len], position)?;
         if n == 0 {
             break;
         }
         if buffer[..n].iter().any(|b| *b != 0) {
-            write_all_at(disk, file, &zeros[..n], at)?;
+            write_all_at(disk, file, &zeros[..n], position)?;
         }
-        at += n as u64;
+        position += n as u64;
     }
     Ok(())
 }
 
 /// Reads until the buffer is full or the file ends. Returns the number of bytes read.
 pub(crate) fn read_full_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-    let mut done = 0;
-    while done < buffer.len() {
-        match std::os::unix::fs::FileExt::read_at(file, &mut buffer[done..], position + done as u64)
-        {
+    let mut filled_len = 0;
+    while filled_len < buffer.len() {
+        match std::os::unix::fs::FileExt::read_at(
+            file,
+            &mut buffer[filled_len..],
+            position + filled_len as u64,
+        ) {
             Ok(0) => break,
-            Ok(n) => done += n,
+            Ok(n) => filled_len += n,
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             Err(e) => return Err(e),
         }
     }
-    Ok(done)
+    Ok(filled_len)
 }

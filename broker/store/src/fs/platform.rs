@@ -49,7 +49,8 @@ pub(crate) fn punch_hole(_file: &File, _at: u64, _len: u64) -> bool {
     false
 }
 
-/// Whether the file has data at or after this position. Returns true if the system cannot say.
+/// Whether the file has data at or after this position. Returns true if the system cannot determine
+/// this.
 #[cfg(target_os = "linux")]
 pub(crate) fn has_data_from(file: &File, at: u64) -> bool {
     let next = rustix::fs::seek(file, rustix::fs::SeekFrom::Data(at));
@@ -73,7 +74,7 @@ pub(crate) fn drop_page_cache(file: &File, at: u64, len: u64) {
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn drop_page_cache(_file: &File, _at: u64, _len: u64) {}
 
-/// Tells the system whether to read more of a file than is asked for.
+/// Enables or disables the system's read-ahead for a file.
 #[cfg(target_os = "linux")]
 pub(crate) fn set_read_ahead(file: &File, enabled: bool) {
     use rustix::fs::Advice;

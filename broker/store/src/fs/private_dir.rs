@@ -8,15 +8,16 @@ use std::path::Path;
 const OWNER_ONLY: u32 = 0o700;
 const OTHERS: u32 = 0o007;
 
-/// Creates a directory that only its owner can enter, or closes one that everybody can enter. This
-/// also protects the files that are in it already.
+/// Creates a directory that only its owner can enter. If it exists and other users have access,
+/// restricts it to its owner, which also protects the files that are already in it.
 ///
-/// Access for the group alone is kept: an administrator has granted it, or Kubernetes (`fsGroup`).
+/// Access that only the group has is kept, because an administrator or Kubernetes (`fsGroup`) has
+/// granted it.
 ///
 /// # Errors
 ///
-/// If the directory cannot be created. One that cannot be closed, such as a mount point of another
-/// user, is only logged.
+/// If the directory cannot be created. A failure to restrict it, for example on a mount point of
+/// another user, is only logged.
 pub fn ensure_private_dir(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;

@@ -13,21 +13,23 @@ use std::path::{Path, PathBuf};
 ///
 /// If writing, syncing or renaming fails.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut new = path.as_os_str().to_owned();
-    new.push(".tmp");
+    let mut temporary_path = path.as_os_str().to_owned();
+    temporary_path.push(".tmp");
+
     let write = || {
-        let mut file = File::create(&new)?;
-        if let Ok(old) = fs::metadata(path) {
-            file.set_permissions(old.permissions())?;
+        let mut file = File::create(&temporary_path)?;
+        if let Ok(old_metadata) = fs::metadata(path) {
+            file.set_permissions(old_metadata.permissions())?;
         }
         file.write_all(bytes)?;
         runtime::blocking::debug_assert_may_block();
         file.sync_all()?;
-        fs::rename(&new, path)
+        fs::rename(&temporary_path, path)
     };
+
     write().inspect_err(|_| {
         // Usually the disk is full. Do not leave the incomplete file there.
-        let _ = fs::remove_file(&new);
+        let _ = fs::remove_file(&temporary_path);
     })?;
     sync_parent_dir(path)
 }
@@ -42,6 +44,8 @@ pub fn sync_parent_dir(path: &Path) -> io::Result<()> {
     File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }
 
+/// Size of the header of a slot. A slot has this layout:
+///
 /// | magic 8 | number 8 | length of the content 4 | CRC of all of this and the content 4 | content |
 const HEAD: usize = 24;
 const MAGIC: &[u8; 8] = b"RCslot01";
@@ -60,8 +64,9 @@ struct DoubleBufferedFileHandle {
     file: File,
     /// Size of one slot in bytes.
     slot_len: usize,
-    /// Index of the valid slot, and its number.
+    /// Index of the valid slot.
     newest_slot: usize,
+    /// Sequence number of the content in [`Self::newest_slot`].
     newest_slot_sequence: u64,
 }
 
@@ -85,12 +90,12 @@ fn crc(head: &[u8], content: &[u8]) -> u32 {
 
 fn decode(slot: &[u8]) -> Option<(u64, &[u8])> {
     let (head, rest) = slot.split_at_checked(HEAD)?;
-    let (head, sum) = head.split_last_chunk::<4>()?;
+    let (head, stored_crc) = head.split_last_chunk::<4>()?;
     let (head_before, len) = head.split_last_chunk::<4>()?;
     let (magic, number) = head_before.split_last_chunk::<8>()?;
     let content = rest.get(..u32::from_be_bytes(*len) as usize)?;
-    let holds = magic == MAGIC && crc(head, content).to_be_bytes() == *sum;
-    holds.then_some((u64::from_be_bytes(*number), content))
+    let is_valid = magic == MAGIC && crc(head, content).to_be_bytes() == *stored_crc;
+    is_valid.then_some((u64::from_be_bytes(*number), content))
 }
 
 /// Finds the valid slot of a file: its index, its number and its content.
@@ -99,12 +104,12 @@ fn newest(bytes: &[u8]) -> Option<(usize, u64, &[u8])> {
     [first, second]
         .into_iter()
         .enumerate()
-        .filter_map(|(at, slot)| decode(slot).map(|(number, content)| (at, number, content)))
+        .filter_map(|(index, slot)| decode(slot).map(|(number, content)| (index, number, content)))
         .max_by_key(|(_, number, _)| *number)
 }
 
 impl DoubleBufferedFile {
-    /// Does not create or read the file.
+    /// Creates the object for the file at `path`, without creating or reading the file.
     pub fn new(path: PathBuf) -> Self {
         Self { path, handle: None }
     }
@@ -151,22 +156,20 @@ impl DoubleBufferedFile {
     /// Replaces the content. It is durable when the function returns. After an error, the next
     /// process may read the old or the new content.
     ///
-    /// The first save of a process creates a new file. The content that the process read may exist
-    /// only in the page cache, and then the slot to overwrite is the only one on disk. A new file
-    /// is also created if the content does not fit into a slot. If the disk is full, the first save
-    /// uses the existing file.
+    /// The first save of a process creates a new file, because the content that the process read
+    /// may exist only in the page cache. In that case, the slot that would be overwritten is the
+    /// only valid one on disk. A new file is also created if the content does not fit into a slot.
+    /// If the disk is full, the first save uses the existing file.
     ///
     /// # Errors
     ///
     /// If writing or syncing fails.
     pub fn save(&mut self, content: &[u8]) -> io::Result<()> {
-        if self
-            .handle
-            .as_ref()
-            .is_some_and(|slots| HEAD + content.len() <= slots.slot_len)
-        {
+        let fits = |slots: &DoubleBufferedFileHandle| HEAD + content.len() <= slots.slot_len;
+        if self.handle.as_ref().is_some_and(fits) {
             return self.save_in_place(content);
         }
+
         // Write all bytes instead of leaving a hole, so that later saves need no new disk space.
         let mut bytes = encode(1, content);
         bytes.resize(2 * bytes.len().next_multiple_of(SLOT), 0);
@@ -176,8 +179,6 @@ impl DoubleBufferedFile {
         match replace_file(&self.path, &bytes) {
             Err(e) if e.kind() == io::ErrorKind::StorageFull => {
                 self.handle = Self::open(&self.path)?;
-                let fits =
-                    |slots: &DoubleBufferedFileHandle| HEAD + content.len() <= slots.slot_len;
                 if self.handle.as_ref().is_some_and(fits) {
                     self.save_in_place(content)
                 } else {
@@ -196,12 +197,14 @@ impl DoubleBufferedFile {
         let Some(slots) = &mut self.handle else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        let at = 1 - slots.newest_slot;
+        let target_slot = 1 - slots.newest_slot;
         let number = slots.newest_slot_sequence + 1;
-        let place = (at * slots.slot_len) as u64;
-        slots.file.write_all_at(&encode(number, content), place)?;
+        let position = (target_slot * slots.slot_len) as u64;
+        slots
+            .file
+            .write_all_at(&encode(number, content), position)?;
         slots.file.sync_data()?;
-        slots.newest_slot = at;
+        slots.newest_slot = target_slot;
         slots.newest_slot_sequence = number;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The journal and the table of light queues.
+//! Fuzz target for the journal and the table of light queues.
 
 use std::sync::Arc;
 
@@ -11,9 +11,10 @@ use crate::fs::disk::RealDisk;
 /// Opens an index and uses it. The first byte is the number of entries in the table; the others are
 /// in the journal. An entry is a byte with its length, and its content without lengths and CRC.
 pub fn light_queues(bytes: &[u8]) {
-    let Some((&in_table, mut rest)) = bytes.split_first() else {
+    let Some((&table_entry_count, mut rest)) = bytes.split_first() else {
         return;
     };
+
     let mut entries = Vec::new();
     while let Some((content, after)) = rest
         .split_first()
@@ -24,15 +25,18 @@ pub fn light_queues(bytes: &[u8]) {
         rest = after;
     }
     entries.push(rest.to_vec());
-    let (table, journal) = entries.split_at(usize::from(in_table) % entries.len());
+
+    let (table, journal) = entries.split_at(usize::from(table_entry_count) % entries.len());
     let root = temp_dir();
     let dir = root.path().join("light");
     write(&dir.join(file_name(0)), &journal.concat());
     if !table.is_empty() {
         write(&dir.join("table"), &table.concat());
     }
+
     let open = || LightQueueIndex::open(dir.clone(), SEGMENT, Arc::new(RealDisk), true);
     let index = open().unwrap_or_else(|e| panic!("a damaged index is rebuilt: {e}"));
+
     let covered = index.covered();
     let unit = CqUnit {
         phy_offset: covered as i64,
@@ -49,6 +53,7 @@ pub fn light_queues(bytes: &[u8]) {
             index.push(&queue, index.get(&queue).max_offset(), unit, 1);
         }
     }
+
     let _ = (index.write(), index.expire(covered / 4));
     let _ = index.truncate_to(covered / 2, covered / 4);
     drop(index);
@@ -61,7 +66,7 @@ mod tests {
 
     use crate::fuzz::tests::{config, field};
 
-    /// Each kind with the bytes of its fields, if it has one link.
+    /// Each kind of entry with the size of its fields in bytes, assuming one link.
     const KINDS: [(u8, usize); 6] = [(1, 44), (2, 44), (3, 48), (4, 88), (5, 8), (6, 32)];
 
     fn entry() -> impl Strategy<Value = Vec<u8>> {

@@ -1,4 +1,5 @@
-//! The log of a member of a dledger group, in our format and in that of Apache's broker.
+//! Fuzz targets for the log of a member of a dledger group, in our format and in that of Apache's
+//! broker.
 //!
 //! The input describes a valid log and changes to it. Checksums are computed after the changes.
 
@@ -22,7 +23,7 @@ use crate::recovery::format_check::JAVA_ENTRY_MAGIC;
 const STEP: usize = 10;
 const MAX_ENTRIES: usize = 32;
 
-/// Splits into the steps, whose number is the first byte, and the rest.
+/// Splits the input into its steps and the remaining bytes. The first byte is the number of steps.
 fn split_steps(bytes: &[u8]) -> Option<(&[[u8; STEP]], &[u8])> {
     let (&count, rest) = bytes.split_first()?;
     let (steps, rest) = rest.split_at_checked(usize::from(count) % MAX_ENTRIES * STEP)?;
@@ -38,15 +39,18 @@ fn write_log(
     let mut log = Vec::new();
     let mut index = 0u64;
     let mut term = 1;
+
     for &[length, change, ref value @ ..] in steps {
         let message = vec![1; 4 * usize::from(length)];
         let value = u64::from_be_bytes(*value);
         let frame_len = FRAME_HEADER + encoded_record(0, 0, &message).len();
-        let rest = SEGMENT - log.len() as u64 % SEGMENT;
-        if frame_len as u64 + END_FILE_MIN_BLANK > rest {
-            log.extend(record::blank(rest));
+
+        let remaining = SEGMENT - log.len() as u64 % SEGMENT;
+        if frame_len as u64 + END_FILE_MIN_BLANK > remaining {
+            log.extend(record::blank(remaining));
             log.resize(log.len().next_multiple_of(SEGMENT as usize), 0);
         }
+
         let mut body = encoded_record(0, (log.len() + FRAME_HEADER) as u64, &message);
         let mut frame = RaftFrameHeader {
             index: index.wrapping_add(1),
@@ -56,9 +60,11 @@ fn write_log(
             kind: RaftFrameHeader::RECORDS,
             crc: 0,
         };
-        let at = (value >> 8) as usize;
+
+        // Apply the step's change. Only change 7 comes after the checksums are computed.
+        let byte_index = (value >> 8) as usize;
         let byte = value as u8;
-        let body_at = at % body.len();
+        let body_at = byte_index % body.len();
         match change {
             1 => frame.index = value,
             2 => frame.term = value,
@@ -68,14 +74,18 @@ fn write_log(
             6 => body[body_at] = byte,
             _ => {}
         }
+
         frame.crc = crc32fast::hash(&body);
-        let mut header = header(&frame);
+        let mut header_bytes = header(&frame);
         if change == 7 {
-            header[at % FRAME_HEADER] = byte;
+            header_bytes[byte_index % FRAME_HEADER] = byte;
         }
-        log.extend(header.into_iter().chain(body));
+
+        log.extend(header_bytes.into_iter().chain(body));
+
         (index, term) = (frame.index, frame.term);
     }
+
     for (base, file) in (0..)
         .step_by(SEGMENT as usize)
         .zip(log.chunks(SEGMENT as usize))
@@ -87,12 +97,13 @@ fn write_log(
     log
 }
 
-/// Opens, reads, shortens and restores a log. Behind its steps come the 24 bytes of the file
-/// `compacted`, and the table of the first file's frames.
+/// Opens, reads, truncates and restores a log. In the input, the steps are followed by the 24 bytes
+/// of the file `compacted`, and then by the table of the first file's frames.
 pub fn raft_log(bytes: &[u8]) {
     let Some((steps, rest)) = split_steps(bytes) else {
         return;
     };
+
     let root = temp_dir();
     let dir = root.path().join("log");
     let restored = root.path().join("restored");
@@ -107,6 +118,7 @@ pub fn raft_log(bytes: &[u8]) {
         written.unwrap_or_else(|e| panic!("{e}"));
     }
     let _ = use_log(&dir);
+
     let end = write_log(&restored, steps, RaftFrameHeader::header).len() as u64;
     if let Ok(new_end) = init_dledger_group(&restored, SEGMENT, end, Some(1_000), end / 2) {
         assert!(new_end <= end);
@@ -121,6 +133,7 @@ fn use_log(dir: &Path) -> Result<(), StoreError> {
     let end = scan(&log, log.min_offset(), u64::MAX, |_, _, _| Ok(()))?;
     let end = frame::unpadded_end(&log, end)?;
     let table = RaftFramePositionIndex::open(Arc::clone(&log), compacted, end)?;
+
     let read = |position| frame::frame_at(&log, position);
     let mut positions = Vec::new();
     for index in (table.start().0.index..=table.last().index).take(MAX_ENTRIES + 1) {
@@ -130,6 +143,7 @@ fn use_log(dir: &Path) -> Result<(), StoreError> {
             positions.push(frame.phy_offset);
         }
     }
+
     table.save()?;
     if let Some(middle) = positions.get(positions.len() / 2) {
         table.truncate_to(*middle, read)?;
@@ -137,7 +151,7 @@ fn use_log(dir: &Path) -> Result<(), StoreError> {
     table.compact(read).map(drop)
 }
 
-/// The header that the library DLedger writes.
+/// The header that the DLedger library writes.
 fn java_header(frame: &RaftFrameHeader) -> [u8; FRAME_HEADER] {
     let counted_from_zero = RaftFrameHeader {
         index: frame.index.wrapping_sub(1),
@@ -150,16 +164,19 @@ fn java_header(frame: &RaftFrameHeader) -> [u8; FRAME_HEADER] {
     header
 }
 
-/// Converts the log of a Java DLedger group. Behind its steps comes the file `checkpoint`.
+/// Converts the log of a Java DLedger group. In the input, the steps are followed by the content of
+/// the file `checkpoint`.
 pub fn java_dledger(bytes: &[u8]) {
     let Some((steps, checkpoint)) = split_steps(bytes) else {
         return;
     };
+
     let root = temp_dir();
     let from = root.path().join("java");
     let to = root.path().join("converted");
     write_log(&from.join("dledger-n0/data"), steps, java_header);
     write(&from.join("dledger-n0/checkpoint"), checkpoint);
+
     let store = JavaDLedgerStore::open(JavaDLedgerPaths::new(&from, "n0"));
     let store = store.unwrap_or_else(|e| panic!("{e}"));
     let _ = store.losses();

@@ -1,4 +1,4 @@
-//! The files of timer messages, ours and those of Apache's broker.
+//! Fuzz targets for the files of timer messages, in our format and in that of Apache's broker.
 
 use std::io;
 use std::path::Path;
@@ -10,11 +10,12 @@ use crate::timer::{
     TimerProgressFiles,
 };
 
-/// An entry of the index without its CRC.
+/// Size of an entry of the timer index without its CRC.
 const ENTRY: usize = 28;
 const WHEEL_SLOT: usize = 32;
 
-/// The input is the progress, the name of a file of the index as 8 bytes, and its entries.
+/// Reads our timer files. The input is the delivery progress, the name of an index file as 8 bytes,
+/// and the entries of that file.
 pub fn timers(bytes: &[u8]) {
     let _ = TimerIndexEntry::from_record(bytes);
     let Some((progress, rest)) = bytes.split_at_checked(TimerDeliveryProgress::LEN) else {
@@ -23,24 +24,27 @@ pub fn timers(bytes: &[u8]) {
     let Some((name, entries)) = rest.split_first_chunk() else {
         return;
     };
+
     let root = temp_dir();
     let dir = root.path();
     let newest = [progress, &[0; TimerCheckpoint::LEN]].concat();
     write(&dir.join("newest"), &newest);
     let file: Vec<u8> = entries.chunks(ENTRY).flat_map(with_crc).collect();
     write(&dir.join(file_name(u64::from_be_bytes(*name))), &file);
+
     let opened = TimerProgressFiles::open(dir, false, None);
     let Ok((_, Some(stored))) = opened else {
         panic!("any bytes are a progress");
     };
     assert_eq!(stored.encode(), progress);
+
     let mut earlier = stored;
     earlier.roll_back_clock(0, 0);
     std::hint::black_box((earlier.is_after(&stored), earlier.is_delivered(0, 0)));
     use_index(dir, stored.read_time_ms, Vec::new()).unwrap_or_else(|e| panic!("{e}"));
 }
 
-/// Adds `entries` and the index's own ones to it, and takes all out.
+/// Opens the index, adds `entries` and copies of its own entries, and then takes all entries out.
 fn use_index(dir: &Path, from_ms: i64, mut entries: Vec<TimerIndexEntry>) -> io::Result<()> {
     let mut index = TimerIndex::open(dir.to_owned(), from_ms)?;
     entries.extend(index.only_in(from_ms, 0..u64::MAX)?);
@@ -52,7 +56,8 @@ fn use_index(dir: &Path, from_ms: i64, mut entries: Vec<TimerIndexEntry>) -> io:
     index.delete_files_before(i64::MAX)
 }
 
-/// The input is `config/timercheck`, a slot of `timerwheel`, and a file of `timerlog`.
+/// Reads Apache's timer files. The input is `config/timercheck`, a slot of `timerwheel`, and a file
+/// of `timerlog`.
 pub fn apache_timers(bytes: &[u8]) {
     let (checkpoint, rest) = bytes.split_at(bytes.len().min(TimerCheckpoint::LEN));
     let (wheel, log) = rest.split_at(rest.len().min(WHEEL_SLOT));
@@ -60,6 +65,7 @@ pub fn apache_timers(bytes: &[u8]) {
     write(&root.path().join("config/timercheck"), checkpoint);
     write(&root.path().join("timerwheel"), wheel);
     write(&root.path().join("timerlog").join(file_name(0)), log);
+
     let take_over = || {
         let files = ApacheTimerWheelFiles::new(root.path());
         let Some(checkpoint) = files.checkpoint()? else {

@@ -1,5 +1,5 @@
-//! Records how much is on disk: upstream's file `checkpoint`, and our own, more precise file
-//! `offsets`.
+//! The two files that record how much of the store is on disk: upstream's `checkpoint`, and this
+//! broker's more precise `offsets`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -23,7 +23,7 @@ pub(crate) struct StoreCheckpoint {
     pub(crate) confirm_phy_offset: i64,
 }
 
-/// The year 2100.
+/// A timestamp from this time on, the year 2100, is treated as damaged.
 const MAX_TIMESTAMP_MS: i64 = 4_102_444_800_000;
 
 /// Upstream subtracts this from the older of the two timestamps
@@ -40,8 +40,8 @@ impl StoreCheckpoint {
             self.master_flushed_offset,
             self.confirm_phy_offset,
         ];
-        for (to, field) in bytes.chunks_exact_mut(8).zip(fields) {
-            to.copy_from_slice(&field.to_be_bytes());
+        for (chunk, field) in bytes.chunks_exact_mut(8).zip(fields) {
+            chunk.copy_from_slice(&field.to_be_bytes());
         }
         bytes
     }
@@ -51,23 +51,25 @@ impl StoreCheckpoint {
     fn decode(bytes: &[u8; CHECKPOINT_FIELDS]) -> Self {
         let field = |i: usize| crate::commit_log::record::i64_at(bytes, i * 8).unwrap_or(0);
         let is_damaged = (0..3).any(|i| !(0..MAX_TIMESTAMP_MS).contains(&field(i)));
-        let long = |i: usize| if is_damaged { 0 } else { field(i) };
+        let field_or_zero = |i: usize| if is_damaged { 0 } else { field(i) };
         Self {
-            physic_msg_timestamp: long(0),
-            logics_msg_timestamp: long(1),
-            index_msg_timestamp: long(2),
-            master_flushed_offset: long(3),
-            confirm_phy_offset: long(4),
+            physic_msg_timestamp: field_or_zero(0),
+            logics_msg_timestamp: field_or_zero(1),
+            index_msg_timestamp: field_or_zero(2),
+            master_flushed_offset: field_or_zero(3),
+            confirm_phy_offset: field_or_zero(4),
         }
     }
 
+    /// Log and queues are on disk for all records up to this store timestamp.
     pub(crate) fn safe_timestamp(&self) -> i64 {
         (self.physic_msg_timestamp.min(self.logics_msg_timestamp) - SAFETY_MS).max(0)
     }
 }
 
-/// Where recovery may start reading the log. Valid only together with the checkpoint that it
-/// contains. If the file `checkpoint` differs, another broker has used this store since.
+/// The *saved offsets*, the content of the file `offsets`: where recovery may start reading the
+/// log. They are valid only together with the checkpoint that they contain. If the file
+/// `checkpoint` differs, another broker has used this store since they were saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CrashRecoveryCheckpoint {
     pub(crate) checkpoint: StoreCheckpoint,
@@ -83,21 +85,22 @@ pub(crate) struct CrashRecoveryCheckpoint {
     pub(crate) queue_count: u64,
     /// Start of the last record in the index, or `u64::MAX` if the index is empty.
     pub(crate) last_indexed_phy_offset: u64,
-    /// The table of queues does not count the records from this position on. No queue was deleted
-    /// or truncated after it.
+    /// The table of queues does not include the records from this position on. No queue was deleted
+    /// or truncated after the log had reached it.
     pub(crate) queue_manifest_end_phy_offset: u64,
     /// The [fingerprint](super::identity) of the record at `last_record_phy_offset`.
     pub(crate) last_record_fingerprint: u32,
-    /// The fingerprint of the file in which the synced part ends. It identifies the log if a power
-    /// cut has taken the last record.
+    /// The fingerprint of the file in which the synced part ends. It identifies the log if the last
+    /// record was lost in a power cut.
     pub(crate) synced_file_fingerprint: u32,
 }
 
 /// Result of [`CrashRecoveryCheckpoint::read`].
 pub(crate) enum CrashRecoveryCheckpointReadResult {
     Valid(CrashRecoveryCheckpoint),
+    /// The file `offsets` is missing, incomplete, damaged or of another version.
     Nothing,
-    /// Another broker has used the store since.
+    /// Another broker has used the store since the offsets were saved.
     Outdated,
 }
 
@@ -107,11 +110,12 @@ const OFFSETS_LEN: usize = 8 + CHECKPOINT_FIELDS + 16 + 8 * 8 + 4;
 impl CrashRecoveryCheckpoint {
     fn encode(&self) -> [u8; OFFSETS_LEN] {
         let mut out = [0; OFFSETS_LEN];
-        let mut at = 0;
+        let mut position = 0;
         let mut put = |bytes: &[u8]| {
-            out[at..at + bytes.len()].copy_from_slice(bytes);
-            at += bytes.len();
+            out[position..position + bytes.len()].copy_from_slice(bytes);
+            position += bytes.len();
         };
+
         put(OFFSETS_MAGIC);
         put(&self.checkpoint.encode());
         put(&self.os_boot_id);
@@ -127,6 +131,7 @@ impl CrashRecoveryCheckpoint {
         ] {
             put(&field.to_be_bytes());
         }
+
         let crc = crc32fast::hash(&out[..OFFSETS_LEN - 4]);
         out[OFFSETS_LEN - 4..].copy_from_slice(&crc.to_be_bytes());
         out
@@ -139,14 +144,15 @@ impl CrashRecoveryCheckpoint {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(e) => Err(StoreError::io("read", root.join(name), e)),
         };
-        let checkpoint = read("checkpoint")?;
-        let offsets = read("offsets")?;
-        let checkpoint = checkpoint.first_chunk().map(StoreCheckpoint::decode);
-        let offsets = offsets.first_chunk().and_then(Self::decode);
-        Ok(match offsets {
+        let checkpoint = read("checkpoint")?
+            .first_chunk()
+            .map(StoreCheckpoint::decode);
+        let saved_offsets = read("offsets")?.first_chunk().and_then(Self::decode);
+
+        Ok(match saved_offsets {
             None => CrashRecoveryCheckpointReadResult::Nothing,
-            Some(own) if Some(own.checkpoint) == checkpoint => {
-                CrashRecoveryCheckpointReadResult::Valid(own)
+            Some(offsets) if Some(offsets.checkpoint) == checkpoint => {
+                CrashRecoveryCheckpointReadResult::Valid(offsets)
             }
             Some(_) => CrashRecoveryCheckpointReadResult::Outdated,
         })
@@ -158,11 +164,16 @@ impl CrashRecoveryCheckpoint {
         if !content.starts_with(OFFSETS_MAGIC) || crc32fast::hash(content).to_be_bytes() != crc {
             return None;
         }
-        let at = 8 + CHECKPOINT_FIELDS + 16;
-        let field = |i: usize| Some(crate::commit_log::record::i64_at(content, at + i * 8)? as u64);
+
+        let fields_start = 8 + CHECKPOINT_FIELDS + 16;
+        let field = |i: usize| {
+            Some(crate::commit_log::record::i64_at(content, fields_start + i * 8)? as u64)
+        };
         Some(Self {
             checkpoint: StoreCheckpoint::decode(content[8..8 + CHECKPOINT_FIELDS].try_into().ok()?),
-            os_boot_id: content[8 + CHECKPOINT_FIELDS..at].try_into().ok()?,
+            os_boot_id: content[8 + CHECKPOINT_FIELDS..fields_start]
+                .try_into()
+                .ok()?,
             dispatched_phy_offset: field(0)?,
             dispatch_synced_phy_offset: field(1)?,
             last_record_phy_offset: field(2)?,
@@ -184,23 +195,24 @@ pub fn boot_id() -> [u8; 16] {
             .bytes()
             .filter_map(|b| char::from(b).to_digit(16).map(|d| d as u8))
             .collect();
-        for (to, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {
-            *to = pair[0] << 4 | pair[1];
+        for (byte, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {
+            *byte = pair[0] << 4 | pair[1];
         }
     }
     id
 }
 
-/// Whether the machine has not been restarted since `noted` was saved. Returns false if the system
-/// has no boot id, because a power loss cannot be excluded then.
-pub fn is_same_boot(noted: &[u8; 16]) -> bool {
-    is_known_and_equal(noted, &boot_id())
+/// Whether the machine has not been rebooted since `saved_id` was saved. Returns false if the
+/// system has no boot id, because a power loss cannot be excluded then.
+pub fn is_same_boot(saved_id: &[u8; 16]) -> bool {
+    is_known_and_equal(saved_id, &boot_id())
 }
 
-fn is_known_and_equal(noted: &[u8; 16], here: &[u8; 16]) -> bool {
-    *here != [0; 16] && noted == here
+fn is_known_and_equal(saved_id: &[u8; 16], current_id: &[u8; 16]) -> bool {
+    *current_id != [0; 16] && saved_id == current_id
 }
 
+/// The open files `checkpoint` and `offsets`.
 pub(crate) struct StoreCheckpointFiles {
     checkpoint: File,
     crash_recovery_checkpoint: File,
@@ -225,10 +237,12 @@ impl StoreCheckpointFiles {
             checkpoint: open("checkpoint")?,
             crash_recovery_checkpoint: open("offsets")?,
         };
+
         let path = root.join("checkpoint");
-        let mut bytes = [0; CHECKPOINT_FIELDS];
-        read_full_at(&files.checkpoint, &mut bytes, 0)
+        let mut checkpoint_bytes = [0; CHECKPOINT_FIELDS];
+        read_full_at(&files.checkpoint, &mut checkpoint_bytes, 0)
             .map_err(|e| StoreError::io("read", &path, e))?;
+
         let length = files
             .checkpoint
             .metadata()
@@ -240,12 +254,13 @@ impl StoreCheckpointFiles {
                 .set_len(CHECKPOINT_LEN)
                 .map_err(|e| StoreError::io("extend", &path, e))?;
         }
-        let checkpoint = StoreCheckpoint::decode(&bytes);
-        let mut bytes = [0; OFFSETS_LEN];
-        read_full_at(&files.crash_recovery_checkpoint, &mut bytes, 0)
+        let checkpoint = StoreCheckpoint::decode(&checkpoint_bytes);
+
+        let mut offsets_bytes = [0; OFFSETS_LEN];
+        read_full_at(&files.crash_recovery_checkpoint, &mut offsets_bytes, 0)
             .map_err(|e| StoreError::io("read", root.join("offsets"), e))?;
         let offsets =
-            CrashRecoveryCheckpoint::decode(&bytes).filter(|o| o.checkpoint == checkpoint);
+            CrashRecoveryCheckpoint::decode(&offsets_bytes).filter(|o| o.checkpoint == checkpoint);
         Ok((files, checkpoint, offsets))
     }
 
@@ -256,7 +271,7 @@ impl StoreCheckpointFiles {
             .write_all_at(&offsets.encode(), 0)
     }
 
-    /// Invalidates our own offsets.
+    /// Invalidates the saved offsets by overwriting them with zeros.
     pub(crate) fn invalidate_offsets(&self) -> io::Result<()> {
         self.crash_recovery_checkpoint
             .write_all_at(&[0; OFFSETS_LEN], 0)

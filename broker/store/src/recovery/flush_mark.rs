@@ -3,7 +3,7 @@
 //!
 //! If writing a page to disk fails, Linux marks the page as clean. Its data can still be read, and
 //! a later fdatasync succeeds without writing it; a power cut then loses it. So after a process
-//! died, a successful sync says nothing about data behind the last sync that the dead process
+//! died, a successful sync says nothing about data after the last sync that the dead process
 //! completed. That data is written again first ([`CommitLogSegments::rewrite`]).
 //!
 //! For queues and index this effort is not needed: after a failure their pages are removed from the
@@ -16,7 +16,7 @@
 //! The file is never synced, because it is only valid together with the page cache that it
 //! describes.
 //!
-//! [`CommitLogSegments::rewrite`]: crate::commit_log::segment::Segments::rewrite
+//! [`CommitLogSegments::rewrite`]: crate::commit_log::segment::CommitLogSegments::rewrite
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -33,7 +33,7 @@ const MAGIC: &[u8; 8] = b"RCflsh01";
 const LEN: usize = 8 + 16 + 8 + 1 + 4;
 const FILE: &str = "flushed";
 
-/// What the last process saved, if the machine was not restarted since.
+/// The content of the file `flushed`, as the last process on this boot of the machine saved it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SavedCommitLogFlushState {
     /// The log was synced up to this position.
@@ -55,8 +55,8 @@ impl SavedCommitLogFlushState {
         out
     }
 
-    /// Reads the file of a store that a broker may be using. Returns `None` if it says nothing
-    /// about this boot.
+    /// Reads the file of a store that a broker may be using. Returns `None` if the file is missing
+    /// or damaged, or was written before the last reboot.
     pub(crate) fn read(root: &Path) -> Result<Option<Self>, StoreError> {
         let path = root.join(FILE);
         match fs::read(&path) {
@@ -71,16 +71,17 @@ impl SavedCommitLogFlushState {
     fn decode(bytes: &[u8; LEN], boot: [u8; 16]) -> Option<Self> {
         let (content, crc) = bytes.split_at(LEN - 4);
         // On systems without a boot id all boots look the same.
-        let holds = content.starts_with(MAGIC)
+        let is_valid = content.starts_with(MAGIC)
             && content[8..24] == boot
             && crc32fast::hash(content).to_be_bytes() == crc;
-        holds.then_some(Self {
+        is_valid.then_some(Self {
             flushed_offset: crate::commit_log::record::i64_at(content, 24)? as u64,
             io_failed: content[32] != 0,
         })
     }
 }
 
+/// The open file `flushed`, with a copy of its content.
 pub(crate) struct CommitLogFlushStateFile {
     path: PathBuf,
     file: File,
@@ -89,8 +90,8 @@ pub(crate) struct CommitLogFlushStateFile {
 }
 
 impl CommitLogFlushStateFile {
-    /// Opens the file in this directory and returns what it says. Call
-    /// [`CommitLogFlushStateFile::begin`] before writing to the log.
+    /// Opens the file in the store's directory, and returns its content if that is valid for this
+    /// boot. Call [`CommitLogFlushStateFile::begin`] before writing to the log.
     pub(crate) fn open(
         root: &Path,
     ) -> Result<(Self, Option<SavedCommitLogFlushState>), StoreError> {
@@ -102,61 +103,63 @@ impl CommitLogFlushStateFile {
             .truncate(false)
             .open(&path)
             .map_err(|e| StoreError::io("open", &path, e))?;
+
         let mut bytes = [0; LEN];
         read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
         let boot = boot_id();
-        let noted = SavedCommitLogFlushState::decode(&bytes, boot);
-        let mark = Self {
+        let saved_state = SavedCommitLogFlushState::decode(&bytes, boot);
+
+        let state_file = Self {
             path,
             file,
             os_boot_id: boot,
-            saved: Mutex::new(noted.unwrap_or(SavedCommitLogFlushState {
+            saved: Mutex::new(saved_state.unwrap_or(SavedCommitLogFlushState {
                 flushed_offset: 0,
                 io_failed: false,
             })),
         };
-        Ok((mark, noted))
+        Ok((state_file, saved_state))
     }
 
     fn change(&self, change: impl FnOnce(&mut SavedCommitLogFlushState)) -> Result<(), StoreError> {
-        let mut noted = self.saved.lock();
-        change(&mut noted);
-        self.write(*noted)
+        let mut state = self.saved.lock();
+        change(&mut state);
+        self.write(*state)
             .map_err(|e| StoreError::io("write", &self.path, e))
     }
 
-    fn write(&self, noted: SavedCommitLogFlushState) -> io::Result<()> {
-        self.file.write_all_at(&noted.encode(self.os_boot_id), 0)
+    fn write(&self, state: SavedCommitLogFlushState) -> io::Result<()> {
+        self.file.write_all_at(&state.encode(self.os_boot_id), 0)
     }
 
-    /// Starts a new process's record: the log is on disk up to `flushed`. A failure of the last
-    /// process stays recorded until a sync succeeds.
-    pub(crate) fn begin(&self, flushed: u64) -> Result<(), StoreError> {
-        self.change(|noted| noted.flushed_offset = flushed)
+    /// Records, at the start of a process, that the log is on disk up to `flushed_offset`. A
+    /// failure of the previous process stays recorded until a sync succeeds.
+    pub(crate) fn begin(&self, flushed_offset: u64) -> Result<(), StoreError> {
+        self.change(|state| state.flushed_offset = flushed_offset)
     }
 
     /// Records a successful sync. If this fails on a full disk, the file keeps an older position,
     /// which is safe.
     pub(crate) fn record_sync(&self, flushed_offset: u64) {
-        let noted = self.change(|noted| {
-            *noted = SavedCommitLogFlushState {
+        let result = self.change(|state| {
+            *state = SavedCommitLogFlushState {
                 flushed_offset,
                 io_failed: false,
             }
         });
-        if let Err(error) = noted {
+        if let Err(error) = result {
             tracing::warn!(%error, "could not save how far the log is synced");
         }
     }
 
     /// Records that the log will be written again from this position on.
     pub(crate) fn record_truncation(&self, position: u64) -> Result<(), StoreError> {
-        self.change(|noted| noted.flushed_offset = noted.flushed_offset.min(position))
+        self.change(|state| state.flushed_offset = state.flushed_offset.min(position))
     }
 
     /// Records that a write or a sync failed.
     pub(crate) fn record_failure(&self) {
-        if let Err(error) = self.change(|noted| noted.io_failed = true) {
+        if let Err(error) = self.change(|state| state.io_failed = true) {
             tracing::warn!(%error, "could not save that the disk failed");
         }
     }
@@ -170,12 +173,14 @@ pub(crate) fn drop_dir_page_cache(directory: &Path, disk: &dyn Disk) -> io::Resu
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
     };
+
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             drop_dir_page_cache(&entry.path(), disk)?;
             continue;
         }
+
         let file = File::open(entry.path())?;
         // Modified pages stay in the page cache until they are written. Pages whose write failed
         // count as clean and are removed.

@@ -9,11 +9,14 @@ use crate::config::StoreConfig;
 use crate::error::StoreError;
 use crate::fs::disk::read_full_at;
 
-/// This file in a store says that a conversion has not finished writing it.
+/// Name of a marker file in a store. It says that a conversion has not finished writing the store.
 pub(crate) const CONVERTING: &str = "converting";
-/// The first four bytes of an entry of the library DLedger (`DLedgerMmapFileStore.MAGIC_1`).
+/// The first four bytes of an entry that the Java DLedger library wrote
+/// (`DLedgerMmapFileStore.MAGIC_1`).
 pub(crate) const JAVA_ENTRY_MAGIC: i32 = 1;
 
+/// Rejects a store that is only partly converted, has unsupported queues or metadata, or holds the
+/// log of a Java DLedger group.
 pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreError> {
     let root = &config.root;
     if root.join(CONVERTING).exists() {
@@ -23,7 +26,8 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
         )));
     }
     check_supported_tables(root)?;
-    let java_log = |dir: &Path| {
+
+    let java_log_error = |dir: &Path| {
         StoreError::Unsupported(format!(
             "{} is the log of a DLedger group of the Java broker: convert one member with `rocketctl store convert-dledger`, \
              and start the others on empty directories (docs/migration.md)",
@@ -34,23 +38,25 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
         let entry = entry.map_err(|e| StoreError::io("list", root, e))?;
         let is_member = entry.file_name().to_string_lossy().starts_with("dledger-");
         if is_member && has_entries(&entry.path().join("data"))? {
-            return Err(java_log(&entry.path()));
+            return Err(java_log_error(&entry.path()));
         }
     }
+
     // With storePathDLedgerCommitLog, both brokers have their files in the same directory.
-    let log = config.commit_log_dir();
-    let files = numbered_files(&log).map_err(|e| StoreError::io("list", &log, e))?;
-    if let Some(first) = files.first().filter(|_| config.raft_log.is_some())
-        && begins_java_entry(&log.join(file_name(*first)))?
+    let log_dir = config.commit_log_dir();
+    let files = numbered_files(&log_dir).map_err(|e| StoreError::io("list", &log_dir, e))?;
+    if config.raft_log.is_some()
+        && let Some(first_base) = files.first()
+        && begins_java_entry(&log_dir.join(file_name(*first_base)))?
     {
-        return Err(java_log(&log));
+        return Err(java_log_error(&log_dir));
     }
     Ok(())
 }
 
-/// The part of the check that concerns queues and metadata.
+/// Rejects a store whose queues or metadata have a format that this broker does not read.
 pub(crate) fn check_supported_tables(root: &Path) -> Result<(), StoreError> {
-    let rocksdb = [
+    let rocksdb_paths = [
         "consumequeue_r",
         "consumequeue/CURRENT",
         "consumequeue_rocksdb/CURRENT",
@@ -60,39 +66,42 @@ pub(crate) fn check_supported_tables(root: &Path) -> Result<(), StoreError> {
         "config/consumerOffsets/CURRENT",
         "config/metadata/CURRENT",
     ];
-    if let Some(found) = rocksdb.iter().find(|name| root.join(name).exists()) {
+    if let Some(rocksdb_path) = rocksdb_paths.iter().find(|name| root.join(name).exists()) {
         return Err(StoreError::Unsupported(format!(
             "{} belongs to a RocksDB store (storeType=defaultRocksDB, rocksdbCQDoubleWriteEnable or configManagerVersion=v2), which this broker does not read: \
              let its own broker serve it until consumers have drained it, and send new messages elsewhere",
-            root.join(found).display()
+            root.join(rocksdb_path).display()
         )));
     }
-    let popped = root.join("kvStore");
-    if popped.join("CURRENT").exists() {
+
+    let pop_state_dir = root.join("kvStore");
+    if pop_state_dir.join("CURRENT").exists() {
         return Err(StoreError::Unsupported(format!(
-            "{} says which messages consumers have popped (popConsumerKVServiceInit=true), and this broker does not read it: \
-             stop the consumers that pop, let the store's own broker run until their time for these messages is over, and remove the directory",
-            popped.display()
+            "{} records which messages consumers have popped (popConsumerKVServiceInit=true), and this broker does not read it: \
+             stop the consumers that pop, let the store's own broker run until the invisible time of these messages has expired, and remove the directory",
+            pop_state_dir.display()
         )));
     }
+
     if has_entries(&root.join("batchconsumequeue"))? {
         return Err(StoreError::Unsupported(format!(
             "{} holds batch consume queues (queue.type=BatchCQ), which this broker does not read",
             root.display()
         )));
     }
-    let compacted = root.join("compaction/compactionLog");
-    if has_entries(&compacted)? {
+
+    let compaction_dir = root.join("compaction/compactionLog");
+    if has_entries(&compaction_dir)? {
         return Err(StoreError::Unsupported(format!(
             "{} has topics with cleanup.policy=COMPACTION of a Java broker, which this broker does not read: \
-             keep them on that broker, or delete the topics there first; new topics of this kind are served here, too",
-            compacted.display()
+             keep them on that broker, or delete the topics there first; this broker does support newly created compacted topics",
+            compaction_dir.display()
         )));
     }
     Ok(())
 }
 
-/// Whether this file of a log begins with an entry of the library DLedger.
+/// Whether this log file begins with an entry that the Java DLedger library wrote.
 pub(crate) fn begins_java_entry(path: &Path) -> Result<bool, StoreError> {
     let mut magic = [0; 4];
     File::open(path)
@@ -104,32 +113,35 @@ pub(crate) fn begins_java_entry(path: &Path) -> Result<bool, StoreError> {
 /// Refuses a directory that was used with the other value of `enableDLegerCommitLog`. The two modes
 /// keep their logs in different directories, so the old messages would silently be missing.
 pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError> {
-    let io = |path: &Path, e| StoreError::io("list", path, e);
+    let list_error = |path: &Path, e| StoreError::io("list", path, e);
+    let has_log_files = |dir: &Path| -> Result<bool, StoreError> {
+        let files = numbered_files(dir).map_err(|e| list_error(dir, e))?;
+        Ok(!files.is_empty())
+    };
+
     if config.raft_log.is_some() {
-        let plain = config.root.join("commitlog");
-        if !numbered_files(&plain)
-            .map_err(|e| io(&plain, e))?
-            .is_empty()
-        {
+        let plain_log_dir = config.root.join("commitlog");
+        if has_log_files(&plain_log_dir)? {
             return Err(StoreError::Unsupported(format!(
                 "{} contains the log of a broker without enableDLegerCommitLog, which a dledger group cannot use: \
                  use a new directory for the group and let the consumers drain the old broker",
-                plain.display()
+                plain_log_dir.display()
             )));
         }
-        let own = config.commit_log_dir();
-        if !numbered_files(&own).map_err(|e| io(&own, e))?.is_empty() {
+        if has_log_files(&config.commit_log_dir())? {
             return Ok(());
         }
     }
-    for entry in fs::read_dir(&config.root).map_err(|e| io(&config.root, e))? {
-        let entry = entry.map_err(|e| io(&config.root, e))?;
+
+    // This broker has no dledger log of its own, so it would ignore any that the store contains.
+    for entry in fs::read_dir(&config.root).map_err(|e| list_error(&config.root, e))? {
+        let entry = entry.map_err(|e| list_error(&config.root, e))?;
         let path = entry.path();
-        let named = entry
+        let has_member_name = entry
             .file_name()
             .to_str()
-            .is_some_and(|n| n.starts_with("dledger-"));
-        if named && path.is_dir() && !numbered_files(&path).map_err(|e| io(&path, e))?.is_empty() {
+            .is_some_and(|name| name.starts_with("dledger-"));
+        if has_member_name && path.is_dir() && has_log_files(&path)? {
             if config.raft_log.is_some() {
                 return Err(StoreError::Unsupported(format!(
                     "{} contains a log, but this member would begin an empty one in {}: \
@@ -167,8 +179,8 @@ fn has_entries(dir: &Path) -> Result<bool, StoreError> {
 mod tests {
     use super::*;
 
-    /// The files that a 5.3.3 broker leaves with `storeType=defaultRocksDB`, each alone, and other
-    /// kinds.
+    /// Tests each file that a 5.3.3 broker leaves with `storeType=defaultRocksDB` on its own, and
+    /// the files of other unsupported kinds of store.
     #[test]
     fn what_cannot_be_read_is_named() {
         for (file, sentence) in [

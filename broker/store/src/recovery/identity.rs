@@ -25,7 +25,8 @@ pub(crate) fn fingerprint(head: &[u8]) -> u32 {
     crc32fast::hash(head)
 }
 
-/// The start of the file that has the last byte below `synced_phy_offset`, if there is such a byte.
+/// The start of the file that contains the last byte below `synced_phy_offset`, or `None` if the
+/// log has no such byte.
 pub(crate) fn synced_file(log: &CommitLogSegments, synced_phy_offset: u64) -> Option<u64> {
     let last_byte = synced_phy_offset.checked_sub(1)?;
     let segment = log.at(last_byte)?;
@@ -76,7 +77,7 @@ pub(crate) fn check_log_exists(config: &StoreConfig) -> Result<(), StoreError> {
 /// Whether the directory has no log files, or only blank ones although records were synced.
 fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
     let list_error = |e| StoreError::io("list", log_dir, e);
-    let mut files = Vec::new();
+    let mut blank_files = Vec::new();
     for base in numbered_files(log_dir).map_err(list_error)? {
         let path = log_dir.join(file_name(base));
         let length = fs::metadata(&path).map_err(list_error)?.len();
@@ -86,23 +87,29 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
         if !is_blank_at(&path, 0)? {
             return Ok(false);
         }
-        files.push((base..base + length, path));
+        blank_files.push((base..base + length, path));
     }
-    let Some((first_range, _)) = files.first() else {
+
+    let Some((first_range, _)) = blank_files.first() else {
         return Ok(true);
     };
 
     // A power cut leaves blank files, too, but only if nothing in them was synced.
-    let CrashRecoveryCheckpointReadResult::Valid(own) = CrashRecoveryCheckpoint::read(root)? else {
+    let CrashRecoveryCheckpointReadResult::Valid(saved_offsets) =
+        CrashRecoveryCheckpoint::read(root)?
+    else {
         return Ok(false);
     };
-    if own.dispatch_synced_phy_offset <= first_range.start {
+    if saved_offsets.dispatch_synced_phy_offset <= first_range.start {
         return Ok(false);
     }
 
     // A log whose first block is damaged still has its last record.
-    let last_record = own.last_record_phy_offset;
-    match files.iter().find(|(range, _)| range.contains(&last_record)) {
+    let last_record = saved_offsets.last_record_phy_offset;
+    match blank_files
+        .iter()
+        .find(|(range, _)| range.contains(&last_record))
+    {
         Some((range, path)) => is_blank_at(path, last_record - range.start),
         None => Ok(true),
     }

@@ -1,7 +1,7 @@
 //! Remembers that the log may lack its tail: records that consumers have already read.
 //!
-//! The suspicion must outlast restarts until a master has dealt with it, so it is an empty file in
-//! the store's directory. An administrator may create that file, too.
+//! The marker must survive restarts until a master has handled it, so it is an empty file in the
+//! store's directory. An administrator may create that file, too.
 
 use std::fs::{self, File};
 use std::io;
@@ -35,7 +35,8 @@ impl LostTailMarker {
         *self.log_end.lock()
     }
 
-    /// Sets the marker. If its file cannot be created, it lasts until the process ends.
+    /// Sets the marker. If its file cannot be created, the marker lasts only until the process
+    /// ends.
     pub(crate) fn set(&self, log_end: u64) {
         let was_set = self.log_end.lock().replace(log_end).is_some();
         if !was_set && let Err(error) = File::create(&self.path) {

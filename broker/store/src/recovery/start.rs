@@ -2,23 +2,23 @@
 
 use crate::recovery::checkpoint::CrashRecoveryCheckpoint;
 
-/// What is known before the log is read.
+/// What recovery knows before it scans the log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StoreRecoveryInputs {
     pub(super) min_phy_offset: u64,
     /// End of the last log file that has content.
     pub(super) last_segment_end: u64,
     pub(super) was_clean_shutdown: bool,
-    /// Our own offsets, if the last record that they name exists.
+    /// The saved offsets, if the last record that they name exists.
     pub(super) recovery_checkpoint: Option<CrashRecoveryCheckpoint>,
     /// Everything that `recovery_checkpoint` names was written since the machine started, or by a
     /// clean stop.
     pub(super) is_checkpointed_data_intact: bool,
-    /// If the newest records are lost, but not the synced ones: the end of the synced ones.
+    /// The end of the synced records, if the log still has them but has lost newer records.
     pub(super) records_lost_after_phy_offset: Option<u64>,
     /// Number of queues on disk.
     pub(super) queue_count: u64,
-    /// Offsets and queues describe records that this log does not have.
+    /// The saved offsets and the queues describe records that this log does not have.
     pub(super) is_other_log: bool,
 }
 
@@ -33,63 +33,69 @@ pub(super) enum ConsumeQueueRecoveryStartPoint {
 }
 
 impl StoreRecoveryInputs {
-    /// Our own offsets, if nothing that they name can be missing.
+    /// The saved offsets, if none of the data that they describe can be missing.
     pub(super) fn complete_offsets(&self) -> Option<&CrashRecoveryCheckpoint> {
         self.recovery_checkpoint
             .as_ref()
             .filter(|_| self.is_checkpointed_data_intact)
     }
 
-    /// Whether there are fewer queues on disk than our own offsets name.
+    /// Whether there are fewer queues on disk than the saved offsets count.
     pub(super) fn lacks_queues(&self) -> bool {
         self.recovery_checkpoint
             .as_ref()
-            .is_some_and(|own| self.queue_count < own.queue_count)
+            .is_some_and(|offsets| self.queue_count < offsets.queue_count)
     }
 
+    /// Where to start reading the log for the queues.
     pub(super) fn for_queues(&self) -> ConsumeQueueRecoveryStartPoint {
-        match (&self.recovery_checkpoint, self.complete_offsets()) {
-            _ if self.is_other_log
-                || self.lacks_queues()
-                || (self.recovery_checkpoint.is_none() && self.queue_count == 0) =>
-            {
-                ConsumeQueueRecoveryStartPoint::At(self.min_phy_offset)
-            }
-            (_, Some(own)) => ConsumeQueueRecoveryStartPoint::At(own.dispatched_phy_offset),
-            (Some(own), None) => ConsumeQueueRecoveryStartPoint::At(own.dispatch_synced_phy_offset),
-            (None, None) => match self.records_lost_after_phy_offset {
-                Some(synced) => ConsumeQueueRecoveryStartPoint::At(synced),
-                None if self.was_clean_shutdown => ConsumeQueueRecoveryStartPoint::NewestInQueues,
-                None => ConsumeQueueRecoveryStartPoint::ByCheckpoint,
-            },
+        let has_nothing = self.recovery_checkpoint.is_none() && self.queue_count == 0;
+        if self.is_other_log || self.lacks_queues() || has_nothing {
+            return ConsumeQueueRecoveryStartPoint::At(self.min_phy_offset);
+        }
+
+        if let Some(offsets) = self.complete_offsets() {
+            return ConsumeQueueRecoveryStartPoint::At(offsets.dispatched_phy_offset);
+        }
+        if let Some(offsets) = &self.recovery_checkpoint {
+            return ConsumeQueueRecoveryStartPoint::At(offsets.dispatch_synced_phy_offset);
+        }
+
+        match self.records_lost_after_phy_offset {
+            Some(synced_end) => ConsumeQueueRecoveryStartPoint::At(synced_end),
+            None if self.was_clean_shutdown => ConsumeQueueRecoveryStartPoint::NewestInQueues,
+            None => ConsumeQueueRecoveryStartPoint::ByCheckpoint,
         }
     }
 
-    /// `last` is the newest record in the index.
-    pub(super) fn for_index(&self, last: Option<u64>, is_newest_file_empty: bool) -> u64 {
-        let start = match (last, &self.recovery_checkpoint) {
-            // No record below `dispatched` had a key.
-            (None, Some(own)) if own.last_indexed_phy_offset == u64::MAX => {
-                own.dispatched_phy_offset
+    /// Where to start reading the log for the index. `last_indexed` is the position of the newest
+    /// record in the index.
+    pub(super) fn for_index(&self, last_indexed: Option<u64>, is_newest_file_empty: bool) -> u64 {
+        let start = match (last_indexed, &self.recovery_checkpoint) {
+            // None of the dispatched records had a key.
+            (None, Some(offsets)) if offsets.last_indexed_phy_offset == u64::MAX => {
+                offsets.dispatched_phy_offset
             }
             (None, _) => self.min_phy_offset,
-            // The record may have had more keys than the full file could take.
-            (Some(last), _) if is_newest_file_empty => last,
-            (Some(last), _) => match self.complete_offsets() {
-                Some(own)
-                    if own.last_indexed_phy_offset != u64::MAX
-                        && last >= own.last_indexed_phy_offset =>
+            // The record may have had more keys than the previous, full file could take.
+            (Some(position), _) if is_newest_file_empty => position,
+            (Some(position), _) => match self.complete_offsets() {
+                // The index has every record that it had when the offsets were saved.
+                Some(offsets)
+                    if offsets.last_indexed_phy_offset != u64::MAX
+                        && position >= offsets.last_indexed_phy_offset =>
                 {
-                    own.dispatched_phy_offset.max(last)
+                    offsets.dispatched_phy_offset.max(position)
                 }
-                _ => last,
+                _ => position,
             },
         };
         start.max(self.min_phy_offset)
     }
 
-    /// Moves a start into the log. If log files were removed, reading starts at the beginning,
-    /// where a record is certain to start.
+    /// Limits a start position to the range of the log. If it lies past the end, log files were
+    /// removed, and the scan starts at the beginning of the log, where a record is certain to
+    /// start.
     pub(super) fn clamp_to_log(&self, start: u64) -> u64 {
         if start > self.last_segment_end {
             self.min_phy_offset

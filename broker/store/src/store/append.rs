@@ -3,8 +3,8 @@
 use super::*;
 use crate::commit_log::lmq::LITE_PROPERTIES_PREFIX;
 
-/// In a Raft log, this part of the ring is reserved for entries without messages, so that the group
-/// can work even if the disk is full.
+/// In a Raft log, this many bytes of the ring are reserved for entries without messages, so that
+/// the group can work even if the disk is full.
 const RAFT_ENTRY_RESERVE: u64 = 128 << 10;
 /// The buffer for building frames is shrunk to this size after use.
 const MAX_RETAINED_FRAME_BYTES: usize = 1 << 20;
@@ -40,16 +40,17 @@ impl MessageStore {
             .map_err(PutError::from)
             .and_then(|()| self.encode(messages, self.config.max_message_size, &mut encoded))
             .and_then(|()| self.append_encoded(messages, &mut encoded, || Ok(())));
+
         let bytes = result
             .as_ref()
-            .map(|done| done.end_phy_offset - done.phy_offset);
+            .map(|appended| appended.end_phy_offset - appended.phy_offset);
         self.count_puts(messages.len(), bytes.ok());
         result
     }
 
-    /// Like [`MessageStore::append_with`], with records of the broker's state before and behind the
-    /// messages. `maxMessageSize` does not apply to these, and neither the statistics nor
-    /// [`AppendResult::records`] count them.
+    /// Like [`MessageStore::append_with`], but also appends records of the broker's own state:
+    /// `before` ahead of the messages, and `after` following them. `maxMessageSize` does not apply
+    /// to these two, and they appear neither in the statistics nor in [`AppendResult::records`].
     ///
     /// # Errors
     ///
@@ -59,22 +60,24 @@ impl MessageStore {
         priority: AppendPriorityOnFullDisk,
         before: Option<PutMessage<'_>>,
         messages: &[PutMessage<'_>],
-        behind: PutMessage<'_>,
+        after: PutMessage<'_>,
     ) -> Result<AppendResult, PutError> {
         let before = before.as_slice();
-        let all = [before, messages, &[behind]].concat();
+        let all_messages = [before, messages, &[after]].concat();
         let mut encoded = SmallVec::<[_; 1]>::new();
+
         let mut result = self
-            .check_writable(priority, || payload_bytes(&all))
+            .check_writable(priority, || payload_bytes(&all_messages))
             .map_err(PutError::from)
             .and_then(|()| self.encode(before, usize::MAX, &mut encoded))
             .and_then(|()| self.encode(messages, self.config.max_message_size, &mut encoded))
-            .and_then(|()| self.encode(&[behind], usize::MAX, &mut encoded))
-            .and_then(|()| self.append_encoded(&all, &mut encoded, || Ok(())));
-        let bytes = result.as_mut().ok().map(|done| {
-            done.records.pop();
-            done.records.drain(..before.len());
-            done.records.iter().map(|r| u64::from(r.size)).sum()
+            .and_then(|()| self.encode(&[after], usize::MAX, &mut encoded))
+            .and_then(|()| self.append_encoded(&all_messages, &mut encoded, || Ok(())));
+
+        let bytes = result.as_mut().ok().map(|appended| {
+            appended.records.pop();
+            appended.records.drain(..before.len());
+            appended.records.iter().map(|r| u64::from(r.size)).sum()
         });
         self.count_puts(messages.len(), bytes);
         result
@@ -85,19 +88,19 @@ impl MessageStore {
         self.raft_frame_index.is_some()
     }
 
-    /// `bytes` is `None` if the messages were refused.
+    /// Updates the statistics after an append. `bytes` is `None` if the messages were rejected.
     #[inline]
-    fn count_puts(&self, messages: usize, bytes: Option<u64>) {
+    fn count_puts(&self, message_count: usize, bytes: Option<u64>) {
         let counters = &self.counters;
         if let Some(bytes) = bytes {
             counters
                 .put_times
-                .fetch_add(messages as u64, Ordering::Relaxed);
+                .fetch_add(message_count as u64, Ordering::Relaxed);
             counters.put_bytes.fetch_add(bytes, Ordering::Relaxed);
         } else {
             counters
                 .put_failed
-                .fetch_add(messages as u64, Ordering::Relaxed);
+                .fetch_add(message_count as u64, Ordering::Relaxed);
         }
     }
 
@@ -109,23 +112,15 @@ impl MessageStore {
         body_limit: usize,
         encoded: &mut SmallVec<[EncodedRecord<'a>; 1]>,
     ) -> Result<(), PutError> {
-        let limit = body_limit.saturating_add(record::RECORD_OVERHEAD);
-        let mut named = crate::consume_queue::lmq_dispatch::BatchRecordCountsByLmqName::new();
+        let record_limit = body_limit.saturating_add(record::RECORD_OVERHEAD);
+        let mut light_queue_counts =
+            crate::consume_queue::lmq_dispatch::BatchRecordCountsByLmqName::new();
         encoded.reserve(messages.len());
+
         for message in messages {
             let topic = message.queue.topic();
-            if topic.len() > record::MAX_TOPIC {
-                return Err(PutError::TopicTooLong(topic.len()));
-            }
-            if message.properties.len() > record::MAX_PROPERTIES {
-                return Err(PutError::PropertiesTooLong(message.properties.len()));
-            }
-            if message.body.len() > body_limit {
-                return Err(PutError::MessageTooLarge {
-                    size: message.body.len(),
-                    limit: body_limit,
-                });
-            }
+            check_lengths(topic, message, body_limit)?;
+
             let fields = CommitLogRecordFields {
                 topic,
                 queue_id: message.queue.queue_id(),
@@ -140,13 +135,16 @@ impl MessageStore {
                 properties: message.properties,
             };
             let mut record = EncodedRecord::new(&fields);
-            let limit = limit.min((self.log.segment_size() - END_FILE_MIN_BLANK) as usize);
+
+            // A record must fit into one segment.
+            let limit = record_limit.min((self.log.segment_size() - END_FILE_MIN_BLANK) as usize);
             if record.size > limit {
                 return Err(PutError::MessageTooLarge {
                     size: record.size,
                     limit,
                 });
             }
+
             let is_lite = || message.properties.starts_with(LITE_PROPERTIES_PREFIX);
             if (self.config.enable_lmq || is_lite()) && record.in_consume_queue {
                 record.lmq_dispatch = RecordLmqDispatchPlan::from_properties(
@@ -154,7 +152,7 @@ impl MessageStore {
                     self.config.max_light_queues,
                     topic,
                     message.properties,
-                    (messages.len() > 1).then_some(&mut named),
+                    (messages.len() > 1).then_some(&mut light_queue_counts),
                 )?;
             }
             encoded.push(record);
@@ -175,14 +173,15 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Checks only the limits of the log itself. For data that can be sent again later.
+    /// Like [`Self::check_capacity`], but ignores the backlog of queues and index. For data that
+    /// can be sent again later.
     pub(super) fn check_log_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
-        let kept = if self.raft_frame_index.is_some() {
+        let reserved_bytes = if self.raft_frame_index.is_some() {
             RAFT_ENTRY_RESERVE
         } else {
             0
         };
-        self.check_ring_capacity(appended, total + kept)?;
+        self.check_ring_capacity(appended, total + reserved_bytes)?;
         let written = self.written_offset.load(Ordering::Acquire);
         let unflushed = written.saturating_sub(self.flushed_offset.load(Ordering::Relaxed));
         if unflushed > self.config.max_unflushed_bytes {
@@ -191,6 +190,7 @@ impl MessageStore {
         Ok(())
     }
 
+    /// Checks that the ring has room for `total` more bytes after the position `appended`.
     pub(super) fn check_ring_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
         if appended + total - self.written_offset.load(Ordering::Acquire)
             > self.tail_cache.capacity()
@@ -200,156 +200,88 @@ impl MessageStore {
         Ok(())
     }
 
-    /// `admit` is asked under the append lock.
+    /// Appends messages that [`Self::encode`] has encoded. `admit` is called under the append lock,
+    /// and can still reject them.
     pub(crate) fn append_encoded(
         &self,
         messages: &[PutMessage<'_>],
         encoded: &mut [EncodedRecord<'_>],
         admit: impl FnOnce() -> Result<(), PutError>,
     ) -> Result<AppendResult, PutError> {
-        let prefix_len = match self.raft_frame_index {
-            Some(_) => FRAME_HEADER,
-            None => 0,
-        };
-        let index = self.index.is_some();
-        let mut records = SmallVec::with_capacity(messages.len());
+        let is_raft_log = self.is_raft_log();
+        let mut records = SmallVec::<[AppendedRecord; 4]>::with_capacity(messages.len());
 
         let mut guard = self.append_state.lock();
         let state = &mut *guard;
+
+        // The offsets in light queues become properties, so they must be added before the sizes are
+        // summed.
         for record in encoded
             .iter_mut()
             .filter(|record| record.lmq_dispatch.is_some())
         {
             record.place_in_light_queues()?;
         }
-        let total: u64 = prefix_len as u64 + encoded.iter().map(|e| e.size as u64).sum::<u64>();
-        if prefix_len > 0 && total + END_FILE_MIN_BLANK > self.log.segment_size() {
-            let limit = (self.log.segment_size() - END_FILE_MIN_BLANK) as usize;
-            return Err(PutError::MessageTooLarge {
-                size: total as usize,
-                limit,
-            });
-        }
-        let largest = encoded
-            .iter()
-            .map(|e| e.size as u64)
-            .max()
-            .unwrap_or(0)
-            .max(if prefix_len > 0 { total } else { 0 });
+        let (total_bytes, max_padding) = self.required_space(encoded)?;
+
+        // Everything that can reject the batch comes before the first change to the ring.
         if state.accepts_appends_only_as_leader && state.leader_term.is_none() {
             return Err(PutError::NotLeader);
         }
-        let marks = messages.iter().fold(0, |all, m| all | m.queue.flags());
-        if marks & REFUSED != 0 {
+        let queue_flags = messages
+            .iter()
+            .fold(0, |flags, message| flags | message.queue.flags());
+        if queue_flags & REFUSED != 0 {
             return Err(PutError::Busy("the topic is being deleted"));
         }
         admit()?;
-        if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
-            // This broker was a slave or a follower and now accepts messages itself. All received
-            // records must first be in their queues, because the next queue offsets follow them.
-            if self.confirm_offset() < state.tail_cache_writer.next_phy_offset {
-                return Err(PutError::Busy(
-                    "replicated messages are not in their queues yet",
-                ));
-            }
-            self.reput_from_offset.store(u64::MAX, Ordering::Release);
-        }
-        // A blank record may be added before the records. It is at most as long as the largest of
-        // them.
+        self.stop_dispatching_from_log(state)?;
         self.check_capacity(
             state.tail_cache_writer.next_phy_offset,
-            total + largest + END_FILE_MIN_BLANK,
+            total_bytes + max_padding,
         )?;
         if let (Some(frames), Some(term)) = (&self.raft_frame_index, state.leader_term) {
-            self.run_frame_append_hook(frames, state, term, total)?;
+            self.run_frame_append_hook(frames, state, term, total_bytes)?;
         }
-        // Timestamps should not decrease, because searches by time rely on it. But if the clock was
-        // far ahead and is corrected, use the new time, or delayed messages would be delivered much
-        // too late.
-        let now = self.clock.now_ms();
-        let step_back = state.last_store_timestamp.saturating_sub(now);
-        let store_timestamp = if (0..=MAX_CLOCK_STEP_BACK_MS).contains(&step_back) {
-            state.last_store_timestamp
-        } else {
-            now
-        };
-        state.last_store_timestamp = store_timestamp;
-        let mut body = std::mem::take(&mut state.raft_frame_buffer);
-        if prefix_len > 0 {
-            self.roll(state, total);
-            body.clear();
+
+        // In a Raft log, the records are collected in `frame_body` and enter the ring as one frame.
+        let store_timestamp = self.next_store_timestamp(state);
+        let mut frame_body = std::mem::take(&mut state.raft_frame_buffer);
+        if is_raft_log {
+            self.roll(state, total_bytes);
+            frame_body.clear();
         }
-        let mut first = None;
         for (message, record) in messages.iter().zip(encoded) {
-            if prefix_len == 0 {
-                self.roll(state, record.size as u64);
-            }
-            let phy_offset =
-                state.tail_cache_writer.next_phy_offset + (prefix_len + body.len()) as u64;
-            let queue_offset = if record.in_consume_queue {
-                message.queue.take_offset()
-            } else {
-                0
-            };
-            if prefix_len == 0 {
-                record.write(queue_offset, phy_offset, store_timestamp, |piece| {
-                    self.tail_cache.push(&mut state.tail_cache_writer, piece)
-                });
-            } else {
-                record.write(queue_offset, phy_offset, store_timestamp, |piece| {
-                    body.extend_from_slice(piece)
-                });
-            }
-            let size = record.size as u32;
-            let mut key_hashes = SmallVec::new();
-            if index && record.needs_key_index {
-                let prefix = message.queue.index_key_prefix_hash();
-                if !message.unique_key.is_empty() {
-                    key_hashes.push(record::index_hash(prefix, message.unique_key));
-                }
-                if !message.keys.is_empty() {
-                    let words = message.keys.split(' ').filter(|k| !k.is_empty());
-                    key_hashes.extend(words.map(|k| record::index_hash(prefix, k)));
-                }
-            }
-            state.messages_to_dispatch.push(DispatchedMessage {
-                queue: message.queue.clone(),
-                queue_offset,
-                phy_offset,
-                size,
-                tags_code: match message.tags_code {
-                    TagsCode::Hash(hash) => hash,
-                    TagsCode::DelayMs(delay) => store_timestamp + delay,
-                },
+            records.push(self.push_record(
+                state,
+                message,
+                record,
                 store_timestamp,
-                in_consume_queue: record.in_consume_queue,
-                index_key_hashes: key_hashes,
-            });
-            if let Some(light) = &record.lmq_dispatch {
-                assign_lmq_offsets(state, light);
-            }
-            records.push(AppendedRecord {
-                phy_offset,
-                queue_offset,
-                size,
-            });
-            first.get_or_insert((phy_offset, queue_offset));
+                &mut frame_body,
+            ));
         }
         if let (Some(frames), Some(term)) = (&self.raft_frame_index, state.leader_term) {
-            self.push_frame(frames, state, term, RaftFrameHeader::RECORDS, &body);
+            self.push_frame(frames, state, term, RaftFrameHeader::RECORDS, &frame_body);
         }
-        if marks & WATCHED != 0 {
+
+        if queue_flags & WATCHED != 0 {
             self.mark_replaced(messages);
         }
-        body.clear();
-        body.shrink_to(MAX_RETAINED_FRAME_BYTES);
-        state.raft_frame_buffer = body;
+
+        frame_body.clear();
+        frame_body.shrink_to(MAX_RETAINED_FRAME_BYTES);
+        state.raft_frame_buffer = frame_body;
+
         let end_phy_offset = state.tail_cache_writer.next_phy_offset;
         self.appended_offset
             .store(end_phy_offset, Ordering::Release);
         self.debug_check();
         drop(guard);
-        let (phy_offset, queue_offset) = first.unwrap_or((end_phy_offset, 0));
+
+        let (phy_offset, queue_offset) = match records.first() {
+            Some(first) => (first.phy_offset, first.queue_offset),
+            None => (end_phy_offset, 0),
+        };
         Ok(AppendResult {
             phy_offset,
             queue_offset,
@@ -359,21 +291,133 @@ impl MessageStore {
         })
     }
 
+    /// Returns how many bytes a batch takes in the log, and how much padding it can cause by
+    /// starting a new segment. Fails if the batch is one Raft frame that exceeds a segment.
+    #[inline]
+    fn required_space(&self, encoded: &[EncodedRecord<'_>]) -> Result<(u64, u64), PutError> {
+        let sizes = || encoded.iter().map(|record| record.size as u64);
+        let record_bytes: u64 = sizes().sum();
+
+        // The padding is at most as long as the frame or record that did not fit, plus a blank
+        // record.
+        if self.is_raft_log() {
+            let frame_len = self.checked_frame_len(FRAME_HEADER + record_bytes as usize)?;
+            Ok((frame_len, frame_len + END_FILE_MIN_BLANK))
+        } else {
+            let largest_size = sizes().max().unwrap_or(0);
+            Ok((record_bytes, largest_size + END_FILE_MIN_BLANK))
+        }
+    }
+
+    /// Lets a former slave or follower dispatch its own appends. Fails until all received records
+    /// are in their queues, because the next queue offsets follow them.
+    #[inline]
+    fn stop_dispatching_from_log(&self, state: &CommitLogAppendState) -> Result<(), PutError> {
+        if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
+            if self.confirm_offset() < state.tail_cache_writer.next_phy_offset {
+                return Err(PutError::Busy(
+                    "replicated messages are not in their queues yet",
+                ));
+            }
+            self.reput_from_offset.store(u64::MAX, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Chooses the store timestamp of the next batch.
+    ///
+    /// Timestamps should not decrease, because searches by time rely on their order. But if the
+    /// clock was far ahead and is corrected, the new time is used, or delayed messages would be
+    /// delivered much too late.
+    #[inline]
+    fn next_store_timestamp(&self, state: &mut CommitLogAppendState) -> i64 {
+        let now = self.clock.now_ms();
+        let step_back = state.last_store_timestamp.saturating_sub(now);
+        if !(0..=MAX_CLOCK_STEP_BACK_MS).contains(&step_back) {
+            state.last_store_timestamp = now;
+        }
+        state.last_store_timestamp
+    }
+
+    /// Assigns a record its offsets and queues it for dispatch. Its bytes go into the ring or, in a
+    /// Raft log, into `frame_body`.
+    #[inline]
+    fn push_record(
+        &self,
+        state: &mut CommitLogAppendState,
+        message: &PutMessage<'_>,
+        record: &mut EncodedRecord<'_>,
+        store_timestamp: i64,
+        frame_body: &mut Vec<u8>,
+    ) -> AppendedRecord {
+        let is_raft_log = self.is_raft_log();
+        let phy_offset = if is_raft_log {
+            state.tail_cache_writer.next_phy_offset + (FRAME_HEADER + frame_body.len()) as u64
+        } else {
+            self.roll(state, record.size as u64);
+            state.tail_cache_writer.next_phy_offset
+        };
+        let queue_offset = if record.in_consume_queue {
+            message.queue.take_offset()
+        } else {
+            0
+        };
+
+        if is_raft_log {
+            record.write(queue_offset, phy_offset, store_timestamp, |piece| {
+                frame_body.extend_from_slice(piece)
+            });
+        } else {
+            record.write(queue_offset, phy_offset, store_timestamp, |piece| {
+                self.tail_cache.push(&mut state.tail_cache_writer, piece)
+            });
+        }
+
+        let size = record.size as u32;
+        let mut index_key_hashes = SmallVec::new();
+        if self.index.is_some() && record.needs_key_index {
+            add_index_key_hashes(message, &mut index_key_hashes);
+        }
+        state.messages_to_dispatch.push(DispatchedMessage {
+            queue: message.queue.clone(),
+            queue_offset,
+            phy_offset,
+            size,
+            tags_code: match message.tags_code {
+                TagsCode::Hash(hash) => hash,
+                TagsCode::DelayMs(delay) => store_timestamp + delay,
+            },
+            store_timestamp,
+            in_consume_queue: record.in_consume_queue,
+            index_key_hashes,
+        });
+        if let Some(plan) = &record.lmq_dispatch {
+            assign_lmq_offsets(state, plan);
+        }
+
+        AppendedRecord {
+            phy_offset,
+            queue_offset,
+            size,
+        }
+    }
+
     /// If `size` bytes and a blank record do not fit into the segment, fills the segment and
     /// continues in the next one.
     pub(super) fn roll(&self, state: &mut CommitLogAppendState, size: u64) {
-        let rest = state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset;
-        if size + END_FILE_MIN_BLANK <= rest {
+        let free_bytes = state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset;
+        if size + END_FILE_MIN_BLANK <= free_bytes {
             return;
         }
+
         self.tail_cache
-            .push(&mut state.tail_cache_writer, &record::blank(rest));
+            .push(&mut state.tail_cache_writer, &record::blank(free_bytes));
         const ZEROS: [u8; 4096] = [0; 4096];
         while state.tail_cache_writer.next_phy_offset < state.segment_end_phy_offset {
-            let n = (state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset)
+            let zero_len = (state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset)
                 .min(ZEROS.len() as u64) as usize;
             self.tail_cache
-                .push(&mut state.tail_cache_writer, &ZEROS[..n]);
+                .push(&mut state.tail_cache_writer, &ZEROS[..zero_len]);
         }
         state.segment_end_phy_offset += self.log.segment_size();
     }
@@ -387,12 +431,15 @@ impl MessageStore {
     /// If the store is unwritable or busy, or `position` is not the end of the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
         self.check_writable(AppendPriorityOnFullDisk::Essential, || bytes.len())?;
+
         let mut state = self.append_state.lock();
         let end = state.tail_cache_writer.next_phy_offset;
         if position != end {
             return Err(PutError::WrongPosition { position, end });
         }
         self.check_capacity(end, bytes.len() as u64)?;
+
+        // Switch to dispatching from the log, once the broker's own appends are dispatched.
         if self.reput_from_offset.load(Ordering::Acquire) == u64::MAX {
             if self.confirm_offset() < end {
                 return Err(PutError::Busy(
@@ -401,13 +448,45 @@ impl MessageStore {
             }
             self.reput_from_offset.store(end, Ordering::Release);
         }
+
         self.tail_cache.push(&mut state.tail_cache_writer, bytes);
-        let end = state.tail_cache_writer.next_phy_offset;
+        let new_end = state.tail_cache_writer.next_phy_offset;
         state.segment_end_phy_offset =
-            end - end % self.log.segment_size() + self.log.segment_size();
-        self.appended_offset.store(end, Ordering::Release);
+            new_end - new_end % self.log.segment_size() + self.log.segment_size();
+        self.appended_offset.store(new_end, Ordering::Release);
         self.debug_check();
-        Ok(end)
+        Ok(new_end)
+    }
+}
+
+/// Checks the lengths of a message's topic, properties and body against their limits.
+#[inline]
+fn check_lengths(topic: &str, message: &PutMessage<'_>, body_limit: usize) -> Result<(), PutError> {
+    if topic.len() > record::MAX_TOPIC {
+        return Err(PutError::TopicTooLong(topic.len()));
+    }
+    if message.properties.len() > record::MAX_PROPERTIES {
+        return Err(PutError::PropertiesTooLong(message.properties.len()));
+    }
+    if message.body.len() > body_limit {
+        return Err(PutError::MessageTooLarge {
+            size: message.body.len(),
+            limit: body_limit,
+        });
+    }
+    Ok(())
+}
+
+/// Appends the index hashes of a message's unique key and keys to `hashes`.
+#[inline]
+fn add_index_key_hashes(message: &PutMessage<'_>, hashes: &mut SmallVec<[i32; 2]>) {
+    let prefix = message.queue.index_key_prefix_hash();
+    if !message.unique_key.is_empty() {
+        hashes.push(record::index_hash(prefix, message.unique_key));
+    }
+    if !message.keys.is_empty() {
+        let keys = message.keys.split(' ').filter(|key| !key.is_empty());
+        hashes.extend(keys.map(|key| record::index_hash(prefix, key)));
     }
 }
 
@@ -418,19 +497,20 @@ fn payload_bytes(messages: &[PutMessage<'_>]) -> usize {
         .sum()
 }
 
-/// Gives the last record its offsets in its light queues.
+/// Assigns the record that was appended last its offsets in its light queues, and queues it for
+/// dispatch to each of them.
 #[cold]
-fn assign_lmq_offsets(state: &mut CommitLogAppendState, light: &RecordLmqDispatchPlan) {
-    let Some(own) = state.messages_to_dispatch.last().cloned() else {
+fn assign_lmq_offsets(state: &mut CommitLogAppendState, plan: &RecordLmqDispatchPlan) {
+    let Some(message) = state.messages_to_dispatch.last().cloned() else {
         return;
     };
-    for target in &light.queues {
+    for target in &plan.queues {
         state.messages_to_dispatch.push(DispatchedMessage {
             queue: Arc::clone(&target.queue),
-            queue_offset: light.take_offset(&target.queue),
-            in_consume_queue: !light.is_queue_removal,
+            queue_offset: plan.take_offset(&target.queue),
+            in_consume_queue: !plan.is_queue_removal,
             index_key_hashes: SmallVec::new(),
-            ..own.clone()
+            ..message.clone()
         });
     }
 }

@@ -1,5 +1,5 @@
-//! Reads records from the log's files. Only a few threads may read at the same time. One call reads
-//! several records that are close together.
+//! Reads records from the log's files. Only a few threads may read at the same time. Records that
+//! are close together are fetched with one system call.
 
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -38,7 +38,7 @@ impl Default for ColdReadBufferPool {
 }
 
 impl ColdReadBufferPool {
-    /// Waits until one of the readers is free.
+    /// Takes a buffer, and waits for one if all are in use.
     pub(crate) fn acquire(&self) -> ColdReadBufferGuard<'_> {
         let mut free = self.free_buffers.lock();
         loop {
@@ -50,7 +50,7 @@ impl ColdReadBufferPool {
     }
 }
 
-/// One of the [`ColdReadBufferPool`]. It becomes free again when it is dropped.
+/// A buffer taken from the [`ColdReadBufferPool`]. Dropping the guard returns it to the pool.
 pub(crate) struct ColdReadBufferGuard<'a> {
     pool: &'a ColdReadBufferPool,
     buffer: ColdReadBuffer,
@@ -72,12 +72,12 @@ impl DerefMut for ColdReadBufferGuard<'_> {
 
 impl Drop for ColdReadBufferGuard<'_> {
     fn drop(&mut self) {
-        let mut run = std::mem::take(&mut self.buffer);
+        let mut buffer = std::mem::take(&mut self.buffer);
         // Invalidate the buffer, because the log may change until the next read.
-        run.valid_len = 0;
-        run.bytes.truncate(MAX_READ_BYTES as usize);
-        run.bytes.shrink_to(MAX_READ_BYTES as usize);
-        self.pool.free_buffers.lock().push(run);
+        buffer.valid_len = 0;
+        buffer.bytes.truncate(MAX_READ_BYTES as usize);
+        buffer.bytes.shrink_to(MAX_READ_BYTES as usize);
+        self.pool.free_buffers.lock().push(buffer);
         self.pool.buffer_returned.notify_one();
     }
 }
@@ -91,27 +91,30 @@ pub(crate) struct ColdReadBuffer {
 }
 
 impl ColdReadBuffer {
-    /// Returns the bytes where the record of a unit should be; `None` if the log lacks them. If
-    /// the file must be read, everything up to `reach` is read too.
+    /// Returns the bytes where the record of a unit should be; `None` if the log lacks them. If the
+    /// file must be read, everything up to the position `read_ahead_end` returns is buffered too.
     pub(crate) fn record(
         &mut self,
         log: &CommitLogSegments,
         unit: CqUnit,
-        reach: impl FnOnce() -> u64,
+        read_ahead_end: impl FnOnce() -> u64,
     ) -> Result<Option<&[u8]>, ReadError> {
         let position = unit.phy_offset as u64;
         let size = unit.size as usize;
         if position < log.min_offset() || size > log.segment_size() as usize {
             return Ok(None);
         }
+
         if !self.holds(position, size) {
-            let len = reach().saturating_sub(position) as usize;
+            let len = read_ahead_end().saturating_sub(position) as usize;
             if self.read(log, position, len.max(size)).is_err() {
-                // The part of the disk that cannot be read may lie behind this record.
+                // The unreadable part of the disk may lie after this record, so retry without
+                // reading ahead.
                 self.read(log, position, size)
                     .map_err(|error| log.read_error_logger.of_log(position, error))?;
             }
         }
+
         let start = (position - self.phy_offset) as usize;
         Ok(self.bytes[..self.valid_len].get(start..start + size))
     }
@@ -125,36 +128,47 @@ impl ColdReadBuffer {
         if self.bytes.len() < len {
             self.bytes.resize(len, 0);
         }
-        (self.phy_offset, self.valid_len) = (position, 0);
+        self.phy_offset = position;
+        self.valid_len = 0;
         self.valid_len = log.read(position, &mut self.bytes[..len])?;
         Ok(())
     }
 }
 
-/// Returns the end position of a read that starts with the first of these units. It includes
-/// further wanted records as long as they are close together and within the limits.
+/// Returns the end position of a read that starts with the first wanted unit. It includes further
+/// wanted records as long as they are close together and within the limits of count and bytes.
 pub(crate) fn coalesced_end(
     units: &[CqUnit],
-    wanted: impl Fn(&CqUnit) -> bool,
-    mut count: u32,
-    mut bytes: usize,
+    is_wanted: impl Fn(&CqUnit) -> bool,
+    mut remaining_count: u32,
+    mut remaining_bytes: usize,
 ) -> u64 {
-    let mut begin = None;
-    let mut end = 0;
-    for unit in units.iter().filter(|unit| wanted(unit)) {
+    let mut first_position = None;
+    let mut read_end = 0;
+    for unit in units.iter().filter(|unit| is_wanted(unit)) {
         let position = unit.phy_offset as u64;
         let size = unit.size as usize;
-        let next = position + size as u64;
-        let begin = *begin.get_or_insert(position);
-        let is_close = end == 0 || position >= end && position - end <= MAX_GAP;
-        if !is_close || end > 0 && (count == 0 || size > bytes || next - begin > MAX_READ_BYTES) {
-            break;
+        let record_end = position + size as u64;
+        let read_start = *first_position.get_or_insert(position);
+
+        // The first record is always read.
+        if read_end > 0 {
+            let is_close = position >= read_end && position - read_end <= MAX_GAP;
+            let is_within_limits = || {
+                remaining_count > 0
+                    && size <= remaining_bytes
+                    && record_end - read_start <= MAX_READ_BYTES
+            };
+            if !is_close || !is_within_limits() {
+                break;
+            }
         }
-        end = next;
-        count = count.saturating_sub(1);
-        bytes = bytes.saturating_sub(size);
+
+        read_end = record_end;
+        remaining_count = remaining_count.saturating_sub(1);
+        remaining_bytes = remaining_bytes.saturating_sub(size);
     }
-    end
+    read_end
 }
 
 #[cfg(test)]

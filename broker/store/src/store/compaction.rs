@@ -19,18 +19,18 @@ use crate::error::{NotWritableReason, PutError, StoreError};
 use crate::put::{AppendPriorityOnFullDisk, AppendResult, PutMessage};
 use crate::store::MessageStore;
 
-/// Most keys that are remembered at once, in about 9 MB: as many as a hash table of 2^18 entries
-/// holds. A queue with more keys is read several times.
+/// Maximum number of keys that one scan remembers: as many as a hash table of 2^18 entries holds,
+/// in about 9 MB. A queue with more keys is read several times.
 const MAX_KEYS: usize = 7 << 15;
 /// Number of queue entries that are read together.
 const UNITS: usize = 1_024;
 /// Limit of the bytes that are read together, except for a single larger record.
 const READ_BYTES: usize = 1 << 20;
 
-/// Hash of a key. With 128 bits and random seeds, no two keys have the same.
+/// Hash of a key. It has 128 bits and random seeds, so collisions can be ignored.
 type CompactionKeyHash = [u64; 2];
 
-/// The newest record of a key within the part of a queue that was looked at.
+/// The newest record of a key within the scanned part of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompactionKeyNewestRecord {
     key: CompactionKeyHash,
@@ -61,12 +61,12 @@ impl CompactionOffsetMap {
     }
 
     /// Adds the next record of the queue. Returns false if there is no space for its key.
-    fn add(&mut self, key: &str, place: CompactionRecordLocation, limit: usize) -> bool {
+    fn add(&mut self, key: &str, location: CompactionRecordLocation, max_keys: usize) -> bool {
         let hash = self.hash(key);
-        if self.locations.len() >= limit && !self.locations.contains_key(&hash) {
+        if self.locations.len() >= max_keys && !self.locations.contains_key(&hash) {
             return false;
         }
-        self.locations.insert(hash, place);
+        self.locations.insert(hash, location);
         true
     }
 
@@ -75,51 +75,79 @@ impl CompactionOffsetMap {
         self.locations.remove(&hash);
     }
 
+    /// Notes that a newer record of this key was appended.
     fn replace(&mut self, key: &str) {
         let hash = self.hash(key);
-        if let Some(place) = self.locations.get_mut(&hash) {
-            place.is_superseded = true;
+        if let Some(location) = self.locations.get_mut(&hash) {
+            location.is_superseded = true;
         }
     }
 
     /// The records without a newer one, in the order of the log.
     fn to_copy(&self) -> Vec<CompactionKeyNewestRecord> {
-        let mut all: Vec<CompactionKeyNewestRecord> = self
+        let mut records: Vec<CompactionKeyNewestRecord> = self
             .locations
             .iter()
-            .filter(|(_, place)| !place.is_superseded)
-            .map(|(&key, place)| CompactionKeyNewestRecord {
+            .filter(|(_, location)| !location.is_superseded)
+            .map(|(&key, location)| CompactionKeyNewestRecord {
                 key,
-                phy_offset: place.phy_offset,
-                size: place.size,
+                phy_offset: location.phy_offset,
+                size: location.size,
             })
             .collect();
-        all.sort_unstable_by_key(|record| record.phy_offset);
-        all
+        records.sort_unstable_by_key(|record| record.phy_offset);
+        records
     }
 }
 
-/// The queue whose appends are watched, with the keys that matter.
+/// The queue that is being compacted, with the keys whose records may have to be copied.
 pub(crate) struct QueueUnderCompaction {
     queue: Arc<ConsumeQueue>,
     newest_record_by_key: CompactionOffsetMap,
 }
 
-/// The newest record of each key in one part of a queue, without those that have a newer one behind
-/// that part.
+/// The newest record of each key in one part of a queue, except for keys that have a newer record
+/// after that part.
 pub struct QueueRangeCompactionScan<'a> {
     store: &'a MessageStore,
     queue: &'a Arc<ConsumeQueue>,
     /// Where the next part begins, if this one is not the last.
     next_part_start_queue_offset: Option<i64>,
-    /// Records from this offset on have not been looked at.
+    /// Records from this queue offset on have not been scanned.
     first_unscanned_queue_offset: i64,
 }
 
+/// Whether a unit points to a record.
+fn has_record(unit: &CqUnit) -> bool {
+    !unit.is_filler() && unit.is_written()
+}
+
+/// Chooses the leading units whose records are read together, up to [`READ_BYTES`]. Returns the
+/// number of these units, and the position and size of their records.
+fn next_read_batch(units: &[CqUnit]) -> (usize, SmallVec<[(u64, u32); 64]>) {
+    let mut locations = SmallVec::<[(u64, u32); 64]>::new();
+    let mut total_bytes = 0;
+    let mut unit_count = 0;
+    for unit in units {
+        if has_record(unit) {
+            let size = unit.size.unsigned_abs();
+            if !locations.is_empty() && total_bytes + size as usize > READ_BYTES {
+                break;
+            }
+            total_bytes += size as usize;
+            locations.push((unit.phy_offset.unsigned_abs(), size));
+        }
+        unit_count += 1;
+    }
+    (unit_count, locations)
+}
+
 impl MessageStore {
-    /// Lists the newest record of each key that begins below `below`, from the queue offset `from`
-    /// on. If there are too many keys, the list covers only a part
-    /// ([`QueueRangeCompactionScan::next_part_offset`]). Only one list can exist at a time. Reads
+    /// Scans a queue from the offset `from` for the newest record of each key, among the records
+    /// that begin below the log position `below`.
+    ///
+    /// If there are too many keys, the scan covers only a part
+    /// ([`QueueRangeCompactionScan::next_part_offset`]). Only one scan can exist at a time. Reads
     /// the log, and returns an error if `stopped` is set meanwhile.
     ///
     /// # Errors
@@ -135,44 +163,49 @@ impl MessageStore {
         self.newest_of(queue, (from, below), MAX_KEYS, stopped)
     }
 
+    /// [`Self::newest_records`] with a chosen limit of keys.
     fn newest_of<'a>(
         &'a self,
         queue: &'a Arc<ConsumeQueue>,
         (from, below): (i64, u64),
-        limit: usize,
+        max_keys: usize,
         stopped: &AtomicBool,
     ) -> Result<QueueRangeCompactionScan<'a>, StoreError> {
-        let mut newest = CompactionOffsetMap::default();
+        let mut newest_by_key = CompactionOffsetMap::default();
         let mut next_part_offset = None;
         let next_offset = self.read_keys(queue, from, stopped, |offset, unit, entry| {
             if unit.phy_offset.unsigned_abs() >= below {
                 return false;
             }
-            let (key, is_deleted) = match entry {
-                Some(entry) => entry,
-                None => return true,
+
+            let Some((key, is_deleted)) = entry else {
+                return true;
             };
             if is_deleted {
-                newest.remove(key);
+                newest_by_key.remove(key);
                 return true;
             }
-            let place = CompactionRecordLocation {
+
+            let location = CompactionRecordLocation {
                 phy_offset: unit.phy_offset.unsigned_abs(),
                 size: unit.size.unsigned_abs(),
                 is_superseded: false,
             };
-            let has_space = newest.add(key, place, limit);
+            let has_space = newest_by_key.add(key, location, max_keys);
             if !has_space {
                 next_part_offset = Some(offset);
             }
             has_space
         })?;
-        let _order = self.append_state.lock();
+
+        // Under the append lock, so that each append either precedes the watch or marks its keys.
+        let _append = self.append_state.lock();
         *self.queue_under_compaction.lock() = Some(QueueUnderCompaction {
             queue: Arc::clone(queue),
-            newest_record_by_key: newest,
+            newest_record_by_key: newest_by_key,
         });
         queue.watch(true);
+
         Ok(QueueRangeCompactionScan {
             store: self,
             queue,
@@ -181,9 +214,9 @@ impl MessageStore {
         })
     }
 
-    /// Calls `visit` for each visible unit from `from` on, with the key of its record and whether
-    /// the record deletes the key. Ends when `visit` returns false. Returns the offset where it
-    /// ended.
+    /// Calls `visit` for each visible unit from the offset `from` on, with the key of its record
+    /// and whether the record deletes the key. Stops when `visit` returns false. Returns the offset
+    /// at which it stopped.
     fn read_keys(
         &self,
         queue: &ConsumeQueue,
@@ -191,70 +224,61 @@ impl MessageStore {
         stopped: &AtomicBool,
         mut visit: impl FnMut(i64, &CqUnit, Option<(&str, bool)>) -> bool,
     ) -> Result<i64, StoreError> {
-        let mut next = from.max(queue.min_offset());
+        let mut next_offset = from.max(queue.min_offset());
         let mut units = Vec::new();
         let mut bytes = Vec::new();
-        while next < queue.max_offset() {
+
+        while next_offset < queue.max_offset() {
             if stopped.load(Ordering::Relaxed) {
                 return Err(NotWritableReason::Shutdown.into());
             }
+
             units.clear();
             self.queues
-                .units(queue, next, UNITS, &mut units)
+                .units(queue, next_offset, UNITS, &mut units)
                 .map_err(|e| StoreError::io("read the queues in", &self.config.root, e))?;
             if units.is_empty() {
-                // Its file is missing.
-                next = self
+                // The queue file with this offset is missing.
+                next_offset = self
                     .queues
-                    .next_file_offset(queue, next)
+                    .next_file_offset(queue, next_offset)
                     .min(queue.max_offset());
                 continue;
             }
-            let mut rest = units.as_slice();
-            while !rest.is_empty() {
-                let mut places = SmallVec::<[_; 64]>::new();
-                let mut sum = 0;
-                let mut count = 0;
-                for unit in rest {
-                    if !unit.is_filler() && unit.is_written() {
-                        let size = unit.size.unsigned_abs();
-                        if !places.is_empty() && sum + size as usize > READ_BYTES {
-                            break;
-                        }
-                        sum += size as usize;
-                        places.push((unit.phy_offset.unsigned_abs(), size));
-                    }
-                    count += 1;
-                }
+
+            let mut remaining_units = units.as_slice();
+            while !remaining_units.is_empty() {
+                let (unit_count, locations) = next_read_batch(remaining_units);
                 bytes.clear();
-                let mut found = self.read_records(&places, &mut bytes)?.into_iter();
-                for unit in &rest[..count] {
-                    let is_record = !unit.is_filler() && unit.is_written();
-                    let place = if is_record {
-                        found.next().flatten()
+                let mut record_ranges = self.read_records(&locations, &mut bytes)?.into_iter();
+
+                for unit in &remaining_units[..unit_count] {
+                    let range = if has_record(unit) {
+                        record_ranges.next().flatten()
                     } else {
                         None
                     };
-                    let record = place.and_then(|place| StoredRecord::parse(&bytes[place], false));
+                    let record = range.and_then(|range| StoredRecord::parse(&bytes[range], false));
                     let key = record.as_ref().and_then(|record| record.property("KEYS"));
+                    // An empty body deletes the key.
                     let entry = record
                         .as_ref()
                         .zip(key.as_deref())
                         .map(|(record, key)| (key, record.body_len == 0));
-                    if !visit(next, unit, entry) {
-                        return Ok(next);
+                    if !visit(next_offset, unit, entry) {
+                        return Ok(next_offset);
                     }
-                    next += 1;
+                    next_offset += 1;
                 }
-                rest = &rest[count..];
+                remaining_units = &remaining_units[unit_count..];
             }
         }
-        Ok(next)
+        Ok(next_offset)
     }
 
-    /// Appends copies of records of the list that exists now. If one of them was replaced
+    /// Appends copies of records that the current scan has found. If one of them was superseded
     /// meanwhile, nothing is appended, and the error is [`PutError::Busy`]. Copies are also
-    /// accepted if the disk is fuller than `diskSpaceWarningLevelRatio`, because they make space:
+    /// accepted if the disk is fuller than `diskSpaceWarningLevelRatio`, because they free space:
     /// without them, the log's oldest file has to stay.
     ///
     /// # Errors
@@ -268,9 +292,11 @@ impl MessageStore {
         self.check_writable(AppendPriorityOnFullDisk::Essential, || {
             copies.iter().map(|(record, _)| record.size as usize).sum()
         })?;
+
         let mut encoded = SmallVec::new();
         // The record was accepted before, perhaps with another `maxMessageSize`.
         self.encode(&messages, usize::MAX, &mut encoded)?;
+
         self.append_encoded(&messages, &mut encoded, || {
             if copies.iter().all(|(record, _)| self.is_newest(record)) {
                 Ok(())
@@ -281,20 +307,22 @@ impl MessageStore {
     }
 
     fn is_newest(&self, record: &CompactionKeyNewestRecord) -> bool {
-        let watched = self.queue_under_compaction.lock();
-        let place = watched
+        let compaction = self.queue_under_compaction.lock();
+        let location = compaction
             .as_ref()
-            .and_then(|watched| watched.newest_record_by_key.locations.get(&record.key));
-        place.is_some_and(|place| place.phy_offset == record.phy_offset && !place.is_superseded)
+            .and_then(|compaction| compaction.newest_record_by_key.locations.get(&record.key));
+        location.is_some_and(|location| {
+            location.phy_offset == record.phy_offset && !location.is_superseded
+        })
     }
 
     /// Notes which keys these messages replace. Called under the append lock.
     #[cold]
     pub(crate) fn mark_replaced(&self, messages: &[PutMessage<'_>]) {
-        if let Some(watched) = &mut *self.queue_under_compaction.lock() {
+        if let Some(compaction) = &mut *self.queue_under_compaction.lock() {
             for message in messages {
-                if Arc::ptr_eq(message.queue, &watched.queue) {
-                    watched.newest_record_by_key.replace(message.keys);
+                if Arc::ptr_eq(message.queue, &compaction.queue) {
+                    compaction.newest_record_by_key.replace(message.keys);
                 }
             }
         }
@@ -302,44 +330,47 @@ impl MessageStore {
 }
 
 impl QueueRangeCompactionScan<'_> {
-    /// The offset with which the next list of this queue begins; `None` if this one is the last.
+    /// The queue offset at which the next scan of this queue must begin; `None` if this scan covers
+    /// the last part.
     pub fn next_part_offset(&self) -> Option<i64> {
         self.next_part_start_queue_offset
     }
 
-    /// Reads the records that are visible now, and removes the keys that they replace. Returns how
-    /// many are left.
+    /// Reads the visible records after the scanned part, and removes the keys that they supersede.
+    /// Returns how many keys remain.
     ///
     /// # Errors
     ///
     /// If the scan of the queue and its records cannot be completed.
     pub fn catch_up(&mut self, stopped: &AtomicBool) -> Result<usize, StoreError> {
-        let mut replaced = Vec::with_capacity(UNITS);
-        let mut left = self.change(|newest| newest.locations.len());
+        let mut superseded_keys = Vec::with_capacity(UNITS);
+        let mut remaining_keys = self.change(|newest| newest.locations.len());
+
         // Later records are marked when they are appended.
         let end = self.queue.max_offset();
-        while left > 0 && self.first_unscanned_queue_offset < end {
-            replaced.clear();
+        while remaining_keys > 0 && self.first_unscanned_queue_offset < end {
+            superseded_keys.clear();
             self.first_unscanned_queue_offset = self.store.read_keys(
                 self.queue,
                 self.first_unscanned_queue_offset,
                 stopped,
                 |_, _, entry| {
-                    let is_first_of_next = replaced.len() == UNITS;
-                    if !is_first_of_next {
-                        replaced.push(entry.map(|(key, _)| key.to_owned()));
+                    let is_batch_full = superseded_keys.len() == UNITS;
+                    if !is_batch_full {
+                        superseded_keys.push(entry.map(|(key, _)| key.to_owned()));
                     }
-                    !is_first_of_next
+                    !is_batch_full
                 },
             )?;
-            left = self.change(|newest| {
-                for key in replaced.iter().flatten() {
+
+            remaining_keys = self.change(|newest| {
+                for key in superseded_keys.iter().flatten() {
                     newest.remove(key);
                 }
                 newest.locations.len()
             });
         }
-        Ok(left)
+        Ok(remaining_keys)
     }
 
     /// The records that must be copied: no newer one was appended for their keys.
@@ -347,7 +378,7 @@ impl QueueRangeCompactionScan<'_> {
         self.change(|newest| newest.to_copy())
     }
 
-    /// Whether no newer record was appended for its key.
+    /// Whether this record is still the newest of its key.
     pub fn is_newest(&self, record: &CompactionKeyNewestRecord) -> bool {
         self.store.is_newest(record)
     }
@@ -357,22 +388,22 @@ impl QueueRangeCompactionScan<'_> {
         self.change(|newest| newest.locations.remove(&record.key));
     }
 
-    /// Position of the oldest record that is left.
+    /// Position of the oldest record that remains in the scan.
     pub fn min_phy_offset(&self) -> Option<u64> {
         self.change(|newest| {
             newest
                 .locations
                 .values()
-                .map(|place| place.phy_offset)
+                .map(|location| location.phy_offset)
                 .min()
         })
     }
 
     fn change<T: Default>(&self, change: impl FnOnce(&mut CompactionOffsetMap) -> T) -> T {
-        let mut watched = self.store.queue_under_compaction.lock();
-        watched
+        let mut compaction = self.store.queue_under_compaction.lock();
+        compaction
             .as_mut()
-            .map(|watched| change(&mut watched.newest_record_by_key))
+            .map(|compaction| change(&mut compaction.newest_record_by_key))
             .unwrap_or_default()
     }
 }
@@ -444,7 +475,7 @@ mod tests {
         store.drive_blocking();
     }
 
-    /// All records from `from` on, as place, key and value.
+    /// All records from the position `from` on, as position, key and value.
     fn read(store: &MessageStore, queue: &ConsumeQueue, from: u64) -> Vec<(u64, String, String)> {
         let units = store
             .query_consume_queue(queue.topic(), queue.queue_id(), 0, usize::MAX)
@@ -471,7 +502,7 @@ mod tests {
             .collect()
     }
 
-    /// Copies what must stay, as the broker does.
+    /// Copies the records that must be kept, as the broker does.
     fn copy(store: &MessageStore, queue: &Arc<ConsumeQueue>, below: u64, limit: usize) {
         let mut from = 0;
         loop {
@@ -521,7 +552,7 @@ mod tests {
         put(&store, &queue, "k8", "after the border");
         let before = values(&store, &queue, 0);
 
-        // Fewer keys than there are fit into memory at once.
+        // Only some of the keys fit into memory at once.
         copy(&store, &queue, border, 16);
         let mut after = values(&store, &queue, border);
         assert_eq!(after.len(), 39, "all but the deleted one");

@@ -26,20 +26,23 @@ pub(crate) struct DynamicStoreConfig {
 
 impl DynamicStoreConfig {
     pub(crate) fn new(config: &StoreConfig) -> Self {
-        let live = Self::default();
-        live.update(config);
-        live
+        let dynamic_config = Self::default();
+        dynamic_config.update(config);
+        dynamic_config
     }
 
     fn update(&self, config: &StoreConfig) {
-        let hours = config
+        let hour_mask = config
             .delete_when
             .iter()
             .filter(|hour| **hour < 24)
             .fold(0, |bits, hour| bits | 1 << hour);
+
         self.file_reserved_hours
             .store(config.file_reserved_hours, Relaxed);
-        self.delete_when_hour_mask.store(hours, Relaxed);
+        self.delete_when_hour_mask.store(hour_mask, Relaxed);
+
+        // Limits of the disk usage.
         self.disk_max_used_space_ratio
             .store(config.disk_max_used_space_ratio, Relaxed);
         self.disk_space_clean_forcibly_ratio
@@ -48,6 +51,8 @@ impl DynamicStoreConfig {
             .store(config.disk_space_warning_level_ratio, Relaxed);
         self.clean_file_forcibly_enable
             .store(config.clean_file_forcibly_enable, Relaxed);
+
+        // Limits of one read.
         self.max_transfer_bytes_in_memory
             .store(config.max_transfer_bytes_in_memory, Relaxed);
         self.max_transfer_count_in_memory
@@ -60,11 +65,13 @@ impl DynamicStoreConfig {
             .store(config.access_message_in_memory_max_ratio, Relaxed);
     }
 
+    /// `fileReservedTime` in milliseconds.
     pub(crate) fn reserved_ms(&self) -> i64 {
         let hours = self.file_reserved_hours.load(Relaxed);
         i64::try_from(hours.saturating_mul(3_600_000)).unwrap_or(i64::MAX)
     }
 
+    /// Whether `deleteWhen` includes this hour of the day.
     pub(crate) fn deletes_at(&self, hour: u8) -> bool {
         hour < 24 && self.delete_when_hour_mask.load(Relaxed) & (1 << hour) != 0
     }
@@ -77,8 +84,8 @@ impl DynamicStoreConfig {
             .into()
     }
 
-    /// Disk usage in per cent above which files are deleted even if they are not expired. `None` if
-    /// this is disabled.
+    /// Disk usage in per cent above which files are deleted even if they have not expired. `None`
+    /// if forced deletion is disabled.
     pub(crate) fn clean_forcibly_percent(&self) -> Option<f64> {
         let percent = self
             .disk_space_clean_forcibly_ratio
@@ -113,8 +120,8 @@ impl DynamicStoreConfig {
         )
     }
 
-    /// The newest part of the log counts as being in memory, up to this percentage of the machine's
-    /// memory.
+    /// How much of the log's newest part is assumed to be in memory, as a percentage of the
+    /// machine's memory.
     pub(crate) fn in_memory_ratio(&self) -> f64 {
         self.access_message_in_memory_max_ratio.load(Relaxed).into()
     }

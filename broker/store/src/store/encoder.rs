@@ -18,7 +18,8 @@ pub(crate) struct EncodedRecord<'a> {
     topic: &'a [u8],
     is_magic_v2: bool,
     properties: &'a [u8],
-    /// If the record is also in light queues: they, and the properties that replace those above.
+    /// Set if the record is also in light queues. Holds these queues, and the properties that are
+    /// written instead of `properties`.
     pub(crate) lmq_dispatch: Option<Box<RecordLmqDispatchPlan>>,
     store_timestamp_pos: usize,
     pub(crate) size: usize,
@@ -73,6 +74,9 @@ impl<'a> EncodedRecord<'a> {
         if fields.store_host.is_ipv6() {
             sys_flag |= STORE_HOST_V6;
         }
+
+        // After the header come the body, the topic with a length of 1 byte (2 in version 2), and
+        // the properties with a length of 2 bytes.
         let topic = fields.topic.as_bytes();
         let is_magic_v2 = topic.len() > MAX_TOPIC_V1;
         let head_len = 88
@@ -85,6 +89,7 @@ impl<'a> EncodedRecord<'a> {
             + topic.len()
             + 2
             + fields.properties.len();
+
         let mut head = RecordHeaderBuffer {
             bytes: [0; MAX_HEAD],
             len: 0,
@@ -104,6 +109,7 @@ impl<'a> EncodedRecord<'a> {
         head.put(&fields.prepared_transaction_offset.to_be_bytes());
         head.put(&(fields.body.len() as i32).to_be_bytes());
         debug_assert_eq!(head.len, head_len);
+
         Self {
             header: head.bytes,
             header_len: head_len,
@@ -121,10 +127,10 @@ impl<'a> EncodedRecord<'a> {
 
     /// Adds the offsets in light queues to the properties. Call it under the append lock.
     pub(crate) fn place_in_light_queues(&mut self) -> Result<(), PutError> {
-        if let Some(light) = &mut self.lmq_dispatch {
-            light.assign_offsets()?;
-            let topic = 1 + usize::from(self.is_magic_v2) + self.topic.len();
-            self.size = self.header_len + self.body.len() + topic + 2 + light.properties.len();
+        if let Some(plan) = &mut self.lmq_dispatch {
+            plan.assign_offsets()?;
+            let topic_bytes = 1 + usize::from(self.is_magic_v2) + self.topic.len();
+            self.size = self.header_len + self.body.len() + topic_bytes + 2 + plan.properties.len();
             self.header[..4].copy_from_slice(&(self.size as i32).to_be_bytes());
         }
         Ok(())
@@ -142,24 +148,28 @@ impl<'a> EncodedRecord<'a> {
         self.header[PHY_OFFSET_AT..SYS_FLAG_AT].copy_from_slice(&phy_offset.to_be_bytes());
         self.header[self.store_timestamp_pos..self.store_timestamp_pos + 8]
             .copy_from_slice(&store_timestamp.to_be_bytes());
+
         put(&self.header[..self.header_len]);
         put(self.body);
-        let mut topic = [0u8; 2 + MAX_TOPIC + 2];
-        let prefix = if self.is_magic_v2 {
-            topic[..2].copy_from_slice(&(self.topic.len() as u16).to_be_bytes());
+
+        // The topic and the length of the properties are passed as one piece.
+        let mut piece = [0u8; 2 + MAX_TOPIC + 2];
+        let topic_start = if self.is_magic_v2 {
+            piece[..2].copy_from_slice(&(self.topic.len() as u16).to_be_bytes());
             2
         } else {
-            topic[0] = self.topic.len() as u8;
+            piece[0] = self.topic.len() as u8;
             1
         };
-        let end = prefix + self.topic.len();
-        topic[prefix..end].copy_from_slice(self.topic);
+        let topic_end = topic_start + self.topic.len();
+        piece[topic_start..topic_end].copy_from_slice(self.topic);
+
         let properties = match &self.lmq_dispatch {
             None => self.properties,
-            Some(light) => &light.properties,
+            Some(plan) => &plan.properties,
         };
-        topic[end..end + 2].copy_from_slice(&(properties.len() as u16).to_be_bytes());
-        put(&topic[..end + 2]);
+        piece[topic_end..topic_end + 2].copy_from_slice(&(properties.len() as u16).to_be_bytes());
+        put(&piece[..topic_end + 2]);
         put(properties);
     }
 }

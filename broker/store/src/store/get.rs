@@ -2,12 +2,14 @@
 //! read older ones from disk is limited.
 
 use std::cell::RefCell;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 
 use crate::commit_log::record;
+use crate::commit_log::ring::CommitLogTailCacheReader;
 use crate::consume_queue::{ConsumeQueue, CqUnit, UNIT};
 use crate::put::DispatchedMessage;
 use crate::store::cold_read::ColdReadBuffer;
@@ -39,7 +41,7 @@ pub enum GetMessageStatus {
     ServiceNotAvailable,
 }
 
-/// Decides by the properties of a message, as they are stored.
+/// Selects messages by their properties, in the encoding in which they are stored.
 pub trait PropertyFilter: Sync {
     /// Whether the message with these encoded properties is to be returned.
     fn matches(&self, properties: &[u8]) -> bool;
@@ -52,7 +54,8 @@ pub enum MessageFilter<'a> {
     All,
     /// Hashes of the wanted tags, sign-extended to 64 bits.
     Tags(&'a [i64]),
-    /// The same, and the records that have one of the hashes must pass the filter.
+    /// Hashes of the wanted tags, and a filter that each record with one of these hashes must also
+    /// pass.
     ExactTags(&'a [i64], &'a dyn PropertyFilter),
     /// A predicate, such as an SQL92 expression, for which each record must be read.
     Properties(&'a dyn PropertyFilter),
@@ -86,7 +89,7 @@ pub struct GetMessageResult {
     pub min_offset: i64,
     /// Offset after the newest message of the queue.
     pub max_offset: i64,
-    /// Number of records that were appended to the output, and their bytes.
+    /// Number of records that were appended to the output.
     pub message_count: u32,
     /// Total length of the returned records.
     pub total_bytes: usize,
@@ -99,7 +102,7 @@ pub struct GetMessageResult {
 pub enum NonBlockingGetOutcome {
     /// The read is complete, with or without messages.
     Done(GetMessageResult),
-    /// The first record is not in memory, or a filter by properties has many messages to look at.
+    /// The first record is not in memory, or a filter by properties has many messages to examine.
     /// Call `get_message_cold` from a thread that may block.
     Cold,
 }
@@ -107,22 +110,25 @@ pub enum NonBlockingGetOutcome {
 /// Upper limit of units that one read checks, as upstream's: 16,000 bytes of the queue, or 20 units
 /// for each wanted message if that is more.
 const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
-/// With a filter by properties, one read looks at this many messages, and at this many bytes. That
-/// is a few milliseconds' work on a thread that may block; a consumer of rare messages needs few
-/// responses then.
+/// With a filter by properties, one read examines at most this many messages. That is a few
+/// milliseconds' work on a thread that may block, and a consumer of rare messages then needs few
+/// responses.
 const MAX_FILTER_MESSAGES: usize = 64_000;
+/// With a filter by properties, one read examines at most this many bytes.
 const MAX_FILTER_BYTES: usize = 16 * 1024 * 1024;
-/// The same on a thread that must not block. If this is not enough for a full response, the other
-/// thread begins anew.
+/// Replaces [`MAX_FILTER_MESSAGES`] on a thread that must not block. If this is not enough for a
+/// full response, the read starts over on a thread that may block.
 const QUICK_FILTER_MESSAGES: usize = 500;
+/// Replaces [`MAX_FILTER_BYTES`] on a thread that must not block.
 const QUICK_FILTER_BYTES: usize = 512 * 1024;
-/// Units looked at in one go.
+/// Number of units that are loaded at once.
 const STEP: usize = 128;
+
 impl MessageFilter<'_> {
     fn matches_tags_code(&self, tags_code: i64) -> bool {
         match self {
-            MessageFilter::Tags(wanted) | MessageFilter::ExactTags(wanted, _) => {
-                wanted.contains(&tags_code)
+            MessageFilter::Tags(tag_hashes) | MessageFilter::ExactTags(tag_hashes, _) => {
+                tag_hashes.contains(&tags_code)
             }
             MessageFilter::All | MessageFilter::Properties(_) => true,
         }
@@ -148,8 +154,10 @@ thread_local! {
 }
 
 impl MessageStore {
-    /// Copies whole records from memory. Never reads a file. A caller that has the `queue` which
-    /// the request names saves a look-up; one that was deleted meanwhile is ignored.
+    /// Copies whole records from memory. Never reads a file.
+    ///
+    /// A caller that already has the requested queue passes it as `queue`, which saves a lookup. It
+    /// is ignored if it was deleted meanwhile.
     pub fn get_message(
         &self,
         queue: Option<&Arc<ConsumeQueue>>,
@@ -159,7 +167,7 @@ impl MessageStore {
         let queue = queue.filter(|queue| !queue.is_light_queue && !queue.is_deleted());
         let outcome = UNITS.with_borrow_mut(|units| self.get(queue, request, out, None, units));
         if let NonBlockingGetOutcome::Done(result) = &outcome {
-            self.count(result);
+            self.count_get(result);
         }
         outcome
     }
@@ -171,43 +179,47 @@ impl MessageStore {
         out: &mut BytesMut,
     ) -> GetMessageResult {
         runtime::blocking::debug_assert_may_block();
-        let mut reader = self.cold_read_buffers.acquire();
-        let outcome = self.get(None, request, out, Some(&mut reader), &mut Vec::new());
-        drop(reader);
+        let mut buffer = self.cold_read_buffers.acquire();
+        let outcome = self.get(None, request, out, Some(&mut buffer), &mut Vec::new());
+        drop(buffer);
+
         let result = match outcome {
             NonBlockingGetOutcome::Done(result) => result,
             NonBlockingGetOutcome::Cold => {
                 GetMessageResult::without(GetMessageStatus::ServiceNotAvailable, 0, 0, 0)
             }
         };
-        self.count(&result);
+        self.count_get(&result);
         result
     }
 
-    /// Whether a filter takes a message that has just arrived. True as well if memory does not hold
-    /// it any more: a read will tell.
+    /// Whether a message that has just arrived passes a filter. Also returns true if the message is
+    /// no longer in memory; the read that follows then decides.
     pub fn matches_arrival(&self, arrival: &DispatchedMessage, filter: &MessageFilter<'_>) -> bool {
         if !matches!(filter, MessageFilter::Properties(_)) {
             return filter.matches_tags_code(arrival.tags_code);
         }
+
         let from = arrival.phy_offset;
         let size = arrival.size as usize;
-        let mut wanted = None;
-        let mut parts = Vec::new();
-        let found = self
+
+        // A record that lies in one chunk of the ring is filtered in place, without a copy.
+        let mut is_match = None;
+        let mut split_record = Vec::new();
+        let is_in_ring = self
             .tail_cache
             .cursor()
             .read(from, from + size as u64, |piece| {
                 if piece.len() == size {
-                    wanted = Some(filter.matches_record(piece));
+                    is_match = Some(filter.matches_record(piece));
                 } else {
-                    parts.extend_from_slice(piece);
+                    split_record.extend_from_slice(piece);
                 }
             });
-        !found || wanted.unwrap_or_else(|| filter.matches_record(&parts))
+        !is_in_ring || is_match.unwrap_or_else(|| filter.matches_record(&split_record))
     }
 
-    fn count(&self, result: &GetMessageResult) {
+    fn count_get(&self, result: &GetMessageResult) {
         if result.status == GetMessageStatus::Found {
             self.counters.get_found.fetch_add(1, Ordering::Relaxed);
             self.counters
@@ -218,249 +230,63 @@ impl MessageStore {
         }
     }
 
-    /// Follows upstream `DefaultMessageStore.getMessage`.
+    /// Follows upstream `DefaultMessageStore.getMessage`. Reads files only if it has a
+    /// `cold_buffer`. `units` is scratch space.
     fn get(
         &self,
-        queue: Option<&Arc<ConsumeQueue>>,
+        known_queue: Option<&Arc<ConsumeQueue>>,
         request: &GetMessageRequest<'_>,
         out: &mut BytesMut,
-        mut cold: Option<&mut ColdReadBuffer>,
+        cold_buffer: Option<&mut ColdReadBuffer>,
         units: &mut Vec<CqUnit>,
     ) -> NonBlockingGetOutcome {
         use GetMessageStatus::*;
         let offset = request.offset;
-        if self.is_closed() {
-            return NonBlockingGetOutcome::Done(GetMessageResult::without(
-                ServiceNotAvailable,
-                0,
-                0,
-                0,
-            ));
-        }
-        let corrected = |to: i64| {
+        let empty_outcome = |status, next_offset, min, max| {
+            NonBlockingGetOutcome::Done(GetMessageResult::without(status, next_offset, min, max))
+        };
+        let corrected = |new_offset: i64| {
             if self.config.corrects_out_of_range_offsets {
-                to
+                new_offset
             } else {
                 offset
             }
         };
-        let find = || self.try_find_queue(request.topic, request.queue_id);
-        let Ok(queue) = queue.map_or_else(find, |known| Ok(Some(Arc::clone(known)))) else {
-            return NonBlockingGetOutcome::Done(GetMessageResult::without(
-                ServiceNotAvailable,
-                offset,
-                0,
-                0,
-            ));
+
+        if self.is_closed() {
+            return empty_outcome(ServiceNotAvailable, 0, 0, 0);
+        }
+        let queue = match known_queue {
+            Some(queue) => Arc::clone(queue),
+            None => match self.try_find_queue(request.topic, request.queue_id) {
+                Ok(Some(queue)) => queue,
+                Ok(None) => return empty_outcome(NoMatchedLogicQueue, corrected(0), 0, 0),
+                Err(_) => return empty_outcome(ServiceNotAvailable, offset, 0, 0),
+            },
         };
-        let Some(queue) = queue else {
-            return NonBlockingGetOutcome::Done(GetMessageResult::without(
-                NoMatchedLogicQueue,
-                corrected(0),
-                0,
-                0,
-            ));
-        };
+
         // Read the maximum first. Retention may raise the minimum meanwhile, but never above this
         // maximum.
         let max = queue.max_offset();
         let min = queue.min_offset();
-        let without = |status, next| {
-            NonBlockingGetOutcome::Done(GetMessageResult::without(status, next, min, max))
-        };
         if max == 0 {
-            return without(NoMessageInQueue, corrected(0));
+            return empty_outcome(NoMessageInQueue, corrected(0), min, max);
         } else if offset < min {
-            return without(OffsetTooSmall, corrected(min));
+            return empty_outcome(OffsetTooSmall, corrected(min), min, max);
         } else if offset == max {
-            return without(OffsetOverflowOne, corrected(offset));
+            return empty_outcome(OffsetOverflowOne, corrected(offset), min, max);
         } else if offset > max {
-            return without(OffsetOverflowBadly, corrected(max));
+            return empty_outcome(OffsetOverflowBadly, corrected(max), min, max);
         }
 
-        let log_end = self.confirm_offset();
-        let in_memory =
-            (self.usable_ram_bytes as f64 * self.dynamic_config.in_memory_ratio() / 100.0) as u64;
-        let is_on_disk = |phy: u64| log_end.saturating_sub(phy) > in_memory;
-        let limits = GetMessageTransferLimits::new(&self.dynamic_config, request);
-        let by_properties = matches!(request.filter, MessageFilter::Properties(_));
-        let is_quick = by_properties && cold.is_none();
-        let (max_filter_messages, max_filter_bytes) = if is_quick {
-            (QUICK_FILTER_MESSAGES, QUICK_FILTER_BYTES)
-        } else {
-            (MAX_FILTER_MESSAGES, MAX_FILTER_BYTES)
-        };
-        let max_units = if by_properties {
-            max_filter_messages
-        } else {
-            MAX_FILTER_UNITS.max(
-                usize::try_from(request.max_count)
-                    .unwrap_or(usize::MAX)
-                    .saturating_mul(20),
-            )
-        };
-        let mut filtered_bytes = 0;
-        let mut is_full = false;
-        let begin = out.len();
-        // Without a filter no more units are looked at than may be served.
-        let step = match request.filter {
-            MessageFilter::All => limits.requested_max_count.clamp(1, STEP as u32) as usize,
-            _ => STEP,
-        };
-        let mut cursor = self.tail_cache.cursor();
-        let mut result = GetMessageResult::without(NoMatchedMessage, offset, min, max);
-        let mut next = offset;
-        let mut scanned = 0;
-        // If a log file is deleted or missing, all units that point into it are skipped.
-        let mut removed_below = 0;
-        let mut first_phy = u64::MAX;
-        let mut last_phy = 0;
-        'scan: while scanned < max_units && next < max {
-            units.clear();
-            let want = step.min(max_units - scanned).min((max - next) as usize);
-            let light = &self.queues.light_queue_index;
-            if !(queue.units_in_memory(next, want, units)
-                || queue.is_light_queue && light.units_in_memory(request.topic, next, want, units))
-            {
-                if cold.is_none() {
-                    if result.message_count == 0 {
-                        return NonBlockingGetOutcome::Cold;
-                    }
-                    break;
-                }
-                if let Err(error) = self.queues.units(&queue, next, want, units) {
-                    tracing::error!(topic = request.topic, queue_id = request.queue_id, %error, "a consume queue cannot be read");
-                    result.status = ServiceNotAvailable;
-                    break;
-                }
-                if units.is_empty() {
-                    if result.message_count == 0 {
-                        result.status = OffsetFoundNull;
-                        next = self.queues.next_file_offset(&queue, next).min(max);
-                    }
-                    break;
-                }
-            }
-            // A read from files begins with an empty buffer, which each doubling would copy.
-            if cold.is_some()
-                && matches!(request.filter, MessageFilter::All)
-                && let Some(first) = units.first()
-            {
-                let (count, bytes) = limits.remaining(&result, is_on_disk(first.phy_offset as u64));
-                let records = units
-                    .iter()
-                    .filter(|unit| request.filter.matches_unit(unit));
-                let sizes = records.take(count as usize).map(|unit| unit.size as usize);
-                out.reserve(bytes.min(sizes.sum()));
-            }
-            for (at, unit) in units.iter().enumerate() {
-                let phy = unit.phy_offset as u64;
-                if unit.is_filler() || !unit.is_written() || phy < removed_below {
-                    next += 1;
-                    scanned += 1;
-                    continue;
-                }
-                let on_disk = is_on_disk(phy);
-                let size = unit.size as usize;
-                if limits.reached(&result, size, on_disk) {
-                    is_full = true;
-                    break 'scan;
-                }
-                if request.filter.matches_tags_code(unit.tags_code) {
-                    let start = out.len();
-                    let end = phy + unit.size as u64;
-                    // A filter by properties looks at a whole record where it lies: most are not
-                    // wanted, and not copied.
-                    let wants = |piece: &[u8]| {
-                        (by_properties && piece.len() == size)
-                            .then(|| request.filter.matches_record(piece))
-                    };
-                    let mut wanted = None;
-                    let in_ring = phy >= self.tail_cache.min_offset()
-                        && cursor.read(phy, end, |piece| {
-                            wanted = wants(piece);
-                            if wanted != Some(false) {
-                                out.extend_from_slice(piece);
-                            }
-                        });
-                    let found = in_ring || {
-                        out.truncate(start);
-                        let Some(run) = &mut cold else {
-                            if result.message_count == 0 {
-                                return NonBlockingGetOutcome::Cold;
-                            }
-                            break 'scan;
-                        };
-                        let (count, bytes) = if by_properties {
-                            (u32::MAX, usize::MAX)
-                        } else {
-                            limits.remaining(&result, on_disk)
-                        };
-                        let by_unit = |unit: &CqUnit| request.filter.matches_unit(unit);
-                        let reach =
-                            || cold_read::coalesced_end(&units[at..], by_unit, count, bytes);
-                        let Ok(record) = run.record(&self.log, *unit, reach) else {
-                            if result.message_count == 0 {
-                                result.status = ServiceNotAvailable;
-                            }
-                            break 'scan;
-                        };
-                        record.is_some_and(|record| {
-                            wanted = wants(record);
-                            if wanted == Some(false) {
-                                return true;
-                            }
-                            // Clients ignore everything behind a damaged record in a response.
-                            let is_sound = record::is_valid(record, phy);
-                            if is_sound {
-                                out.extend_from_slice(record);
-                            }
-                            is_sound
-                        })
-                    };
-                    if !found {
-                        if result.message_count == 0 {
-                            result.status = MessageWasRemoving;
-                        }
-                        if phy < self.log.min_offset() || self.log.is_lost(phy) {
-                            removed_below =
-                                phy - phy % self.log.segment_size() + self.log.segment_size();
-                        }
-                    } else if wanted.unwrap_or_else(|| request.filter.matches_record(&out[start..]))
-                    {
-                        result.status = Found;
-                        result.message_count += 1;
-                        result.total_bytes += size;
-                        first_phy = first_phy.min(phy);
-                        last_phy = last_phy.max(end);
-                    } else {
-                        out.truncate(start);
-                    }
-                }
-                result.suggest_pulling_from_slave = on_disk;
-                next += 1;
-                scanned += 1;
-                if by_properties {
-                    filtered_bytes += size;
-                    if filtered_bytes >= max_filter_bytes {
-                        break 'scan;
-                    }
-                }
-            }
-        }
-        if is_quick && !is_full && next < max {
-            out.truncate(begin);
-            return NonBlockingGetOutcome::Cold;
-        }
-        result.next_begin_offset = next;
-        if cold.is_some() && result.suggest_pulling_from_slave && first_phy < last_phy {
-            self.drop_page_cache(first_phy, last_phy);
-        }
-        NonBlockingGetOutcome::Done(result)
+        let output_start = out.len();
+        let mut scan = QueueScan::new(self, &queue, request, min, max, cold_buffer.is_some());
+        let stop = scan.run(cold_buffer, units, out).break_value();
+        scan.finish(stop, output_start, out)
     }
 
-    /// Removes data from the page cache that a slow consumer has read. Otherwise it would displace
-    /// the newest part of the log.
+    /// Removes from the page cache the part of the log that a slow consumer has read. It would
+    /// otherwise displace the newest part of the log.
     fn drop_page_cache(&self, from: u64, to: u64) {
         let Some(segment) = self.log.at(from) else {
             return;
@@ -470,6 +296,398 @@ impl MessageStore {
     }
 }
 
+/// Why a [`QueueScan`] stopped before the end of the queue, or before its limit of units.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScanStop {
+    /// The next record would exceed a limit of the response.
+    ResponseFull,
+    /// A filter by properties has examined as many bytes as it may.
+    FilterLimitReached,
+    /// The next unit or record is only in a file, and this thread must not block.
+    NotInMemory,
+    /// The next unit or record cannot be read from its file.
+    Unreadable,
+}
+
+/// The outcome of copying one record to the output.
+#[derive(Clone, Copy)]
+enum RecordCopy {
+    /// The record is deleted, lost or damaged.
+    Missing,
+    /// The record exists. If the filter was already applied in place, `is_match` holds its result,
+    /// and a rejected record was not copied.
+    Found { is_match: Option<bool> },
+}
+
+/// One read in progress: walks a queue's units and copies the matching records to the output.
+struct QueueScan<'a> {
+    store: &'a MessageStore,
+    queue: &'a ConsumeQueue,
+    request: &'a GetMessageRequest<'a>,
+    limits: GetMessageTransferLimits,
+    /// Whether this read may block to read files.
+    may_block: bool,
+    filters_by_properties: bool,
+    /// Records that begin below this position are assumed not to be in the page cache.
+    on_disk_below: u64,
+    max_units: usize,
+    max_filter_bytes: usize,
+
+    /// The result so far. Its `next_begin_offset` is the offset of the next unit to examine.
+    result: GetMessageResult,
+    scanned_units: usize,
+    filtered_bytes: usize,
+    /// Units that point below this position are skipped, because their log file is deleted or
+    /// missing.
+    removed_below: u64,
+    /// Start of the first returned record in the log.
+    first_phy_offset: u64,
+    /// End of the last returned record in the log.
+    end_phy_offset: u64,
+}
+
+impl<'a> QueueScan<'a> {
+    #[inline]
+    fn new(
+        store: &'a MessageStore,
+        queue: &'a ConsumeQueue,
+        request: &'a GetMessageRequest<'a>,
+        min_offset: i64,
+        max_offset: i64,
+        may_block: bool,
+    ) -> Self {
+        let log_end = store.confirm_offset();
+        let in_memory_bytes =
+            (store.usable_ram_bytes as f64 * store.dynamic_config.in_memory_ratio() / 100.0) as u64;
+
+        let filters_by_properties = matches!(request.filter, MessageFilter::Properties(_));
+        let (max_units, max_filter_bytes) = if !filters_by_properties {
+            let max_count = usize::try_from(request.max_count).unwrap_or(usize::MAX);
+            (
+                MAX_FILTER_UNITS.max(max_count.saturating_mul(20)),
+                MAX_FILTER_BYTES,
+            )
+        } else if may_block {
+            (MAX_FILTER_MESSAGES, MAX_FILTER_BYTES)
+        } else {
+            (QUICK_FILTER_MESSAGES, QUICK_FILTER_BYTES)
+        };
+
+        Self {
+            store,
+            queue,
+            request,
+            limits: GetMessageTransferLimits::new(&store.dynamic_config, request),
+            may_block,
+            filters_by_properties,
+            on_disk_below: log_end.saturating_sub(in_memory_bytes),
+            max_units,
+            max_filter_bytes,
+            result: GetMessageResult::without(
+                GetMessageStatus::NoMatchedMessage,
+                request.offset,
+                min_offset,
+                max_offset,
+            ),
+            scanned_units: 0,
+            filtered_bytes: 0,
+            removed_below: 0,
+            first_phy_offset: u64::MAX,
+            end_phy_offset: 0,
+        }
+    }
+
+    /// Examines units until the queue ends, `max_units` is reached, or there is a reason to stop.
+    #[inline]
+    fn run(
+        &mut self,
+        mut cold_buffer: Option<&mut ColdReadBuffer>,
+        units: &mut Vec<CqUnit>,
+        out: &mut BytesMut,
+    ) -> ControlFlow<ScanStop> {
+        // Without a filter, load no more units than can be returned.
+        let step = match self.request.filter {
+            MessageFilter::All => self.limits.requested_max_count.clamp(1, STEP as u32) as usize,
+            _ => STEP,
+        };
+        let store = self.store;
+        let mut cursor = store.tail_cache.cursor();
+
+        while self.scanned_units < self.max_units && self.has_more_units() {
+            self.load_units(step, units)?;
+            if self.may_block && matches!(self.request.filter, MessageFilter::All) {
+                self.reserve_output(units, out);
+            }
+
+            for (index, unit) in units.iter().enumerate() {
+                let phy_offset = unit.phy_offset as u64;
+                if unit.is_filler() || !unit.is_written() || phy_offset < self.removed_below {
+                    self.advance();
+                    continue;
+                }
+
+                let size = unit.size as usize;
+                let is_on_disk = phy_offset < self.on_disk_below;
+                if self.limits.reached(&self.result, size, is_on_disk) {
+                    return ControlFlow::Break(ScanStop::ResponseFull);
+                }
+
+                if self.request.filter.matches_tags_code(unit.tags_code) {
+                    let record_start = out.len();
+                    let copy = match self.copy_from_ring(&mut cursor, unit, out) {
+                        Some(copy) => copy,
+                        None => {
+                            self.copy_from_file(cold_buffer.as_deref_mut(), &units[index..], out)?
+                        }
+                    };
+                    self.keep_or_discard(copy, unit, record_start, out);
+                }
+
+                self.result.suggest_pulling_from_slave = is_on_disk;
+                self.advance();
+                if self.filters_by_properties {
+                    self.filtered_bytes += size;
+                    if self.filtered_bytes >= self.max_filter_bytes {
+                        return ControlFlow::Break(ScanStop::FilterLimitReached);
+                    }
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    #[inline]
+    fn has_more_units(&self) -> bool {
+        self.result.next_begin_offset < self.result.max_offset
+    }
+
+    #[inline]
+    fn advance(&mut self) {
+        self.result.next_begin_offset += 1;
+        self.scanned_units += 1;
+    }
+
+    /// Replaces `units` with up to `step` next units, from memory if possible.
+    #[inline]
+    fn load_units(&mut self, step: usize, units: &mut Vec<CqUnit>) -> ControlFlow<ScanStop> {
+        let queues = &self.store.queues;
+        let topic = self.request.topic;
+        let offset = self.result.next_begin_offset;
+        let count = step
+            .min(self.max_units - self.scanned_units)
+            .min((self.result.max_offset - offset) as usize);
+
+        units.clear();
+        let is_in_memory = self.queue.units_in_memory(offset, count, units)
+            || (self.queue.is_light_queue
+                && queues
+                    .light_queue_index
+                    .units_in_memory(topic, offset, count, units));
+        if is_in_memory {
+            return ControlFlow::Continue(());
+        }
+        if !self.may_block {
+            return ControlFlow::Break(ScanStop::NotInMemory);
+        }
+
+        if let Err(error) = queues.units(self.queue, offset, count, units) {
+            tracing::error!(topic, queue_id = self.request.queue_id, %error, "a consume queue cannot be read");
+            self.result.status = GetMessageStatus::ServiceNotAvailable;
+            return ControlFlow::Break(ScanStop::Unreadable);
+        }
+
+        // If the queue's file is missing, the consumer continues in the next one.
+        if units.is_empty() {
+            if self.result.message_count == 0 {
+                self.result.status = GetMessageStatus::OffsetFoundNull;
+                self.result.next_begin_offset = queues
+                    .next_file_offset(self.queue, offset)
+                    .min(self.result.max_offset);
+            }
+            return ControlFlow::Break(ScanStop::Unreadable);
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Reserves space for the records of these units. A read from files begins with an empty
+    /// output buffer, which would be copied each time it doubles.
+    #[inline]
+    fn reserve_output(&self, units: &[CqUnit], out: &mut BytesMut) {
+        let Some(first) = units.first() else {
+            return;
+        };
+        let is_on_disk = (first.phy_offset as u64) < self.on_disk_below;
+        let (max_count, max_bytes) = self.limits.remaining(&self.result, is_on_disk);
+        let record_bytes: usize = units
+            .iter()
+            .filter(|unit| self.request.filter.matches_unit(unit))
+            .take(max_count as usize)
+            .map(|unit| unit.size as usize)
+            .sum();
+        out.reserve(max_bytes.min(record_bytes));
+    }
+
+    /// Applies a filter by properties to a record where it lies, because most records are rejected
+    /// and need no copy. Returns `None` for other filters, or if `bytes` is only a part of the
+    /// record.
+    #[inline]
+    fn filter_in_place(&self, bytes: &[u8], unit: &CqUnit) -> Option<bool> {
+        let can_filter = self.filters_by_properties && bytes.len() == unit.size as usize;
+        can_filter.then(|| self.request.filter.matches_record(bytes))
+    }
+
+    /// Copies the record of `unit` from the ring. Returns `None` if the ring does not have it.
+    #[inline]
+    fn copy_from_ring(
+        &self,
+        cursor: &mut CommitLogTailCacheReader<'_>,
+        unit: &CqUnit,
+        out: &mut BytesMut,
+    ) -> Option<RecordCopy> {
+        let phy_offset = unit.phy_offset as u64;
+        if phy_offset < self.store.tail_cache.min_offset() {
+            return None;
+        }
+
+        let record_start = out.len();
+        let mut is_match = None;
+        let is_in_ring = cursor.read(phy_offset, phy_offset + unit.size as u64, |piece| {
+            is_match = self.filter_in_place(piece, unit);
+            if is_match != Some(false) {
+                out.extend_from_slice(piece);
+            }
+        });
+        if !is_in_ring {
+            out.truncate(record_start);
+            return None;
+        }
+        Some(RecordCopy::Found { is_match })
+    }
+
+    /// Copies the record of the first of `units` from the log's file. The other units show how far
+    /// to read ahead.
+    #[inline]
+    fn copy_from_file(
+        &mut self,
+        cold_buffer: Option<&mut ColdReadBuffer>,
+        units: &[CqUnit],
+        out: &mut BytesMut,
+    ) -> ControlFlow<ScanStop, RecordCopy> {
+        let Some(buffer) = cold_buffer else {
+            return ControlFlow::Break(ScanStop::NotInMemory);
+        };
+        let unit = units[0];
+        let phy_offset = unit.phy_offset as u64;
+
+        // A filter by properties reads far more records than it returns.
+        let (max_count, max_bytes) = if self.filters_by_properties {
+            (u32::MAX, usize::MAX)
+        } else {
+            self.limits
+                .remaining(&self.result, phy_offset < self.on_disk_below)
+        };
+        let filter = &self.request.filter;
+        let read_ahead_end = || {
+            cold_read::coalesced_end(
+                units,
+                |unit| filter.matches_unit(unit),
+                max_count,
+                max_bytes,
+            )
+        };
+
+        let bytes = match buffer.record(&self.store.log, unit, read_ahead_end) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => return ControlFlow::Continue(RecordCopy::Missing),
+            Err(_) => {
+                if self.result.message_count == 0 {
+                    self.result.status = GetMessageStatus::ServiceNotAvailable;
+                }
+                return ControlFlow::Break(ScanStop::Unreadable);
+            }
+        };
+
+        let is_match = self.filter_in_place(bytes, &unit);
+        if is_match != Some(false) {
+            // Leave a damaged record out, because clients ignore everything after it in a response.
+            if !record::is_valid(bytes, phy_offset) {
+                return ControlFlow::Continue(RecordCopy::Missing);
+            }
+            out.extend_from_slice(bytes);
+        }
+        ControlFlow::Continue(RecordCopy::Found { is_match })
+    }
+
+    /// Adds the record that was copied to `out[record_start..]` to the result if it passes the
+    /// filter, and removes it from `out` otherwise.
+    #[inline]
+    fn keep_or_discard(
+        &mut self,
+        copy: RecordCopy,
+        unit: &CqUnit,
+        record_start: usize,
+        out: &mut BytesMut,
+    ) {
+        let phy_offset = unit.phy_offset as u64;
+        let RecordCopy::Found { is_match } = copy else {
+            self.note_missing_record(phy_offset);
+            return;
+        };
+
+        if is_match.unwrap_or_else(|| self.request.filter.matches_record(&out[record_start..])) {
+            self.result.status = GetMessageStatus::Found;
+            self.result.message_count += 1;
+            self.result.total_bytes += unit.size as usize;
+            self.first_phy_offset = self.first_phy_offset.min(phy_offset);
+            self.end_phy_offset = self.end_phy_offset.max(phy_offset + unit.size as u64);
+        } else {
+            out.truncate(record_start);
+        }
+    }
+
+    /// Notes that the log lacks a record. If its whole file is gone, the other units that point
+    /// into that file will be skipped.
+    #[inline]
+    fn note_missing_record(&mut self, phy_offset: u64) {
+        if self.result.message_count == 0 {
+            self.result.status = GetMessageStatus::MessageWasRemoving;
+        }
+
+        let log = &self.store.log;
+        if phy_offset < log.min_offset() || log.is_lost(phy_offset) {
+            self.removed_below = phy_offset - phy_offset % log.segment_size() + log.segment_size();
+        }
+    }
+
+    /// Returns the result, or decides that the read must start over on a thread that may block.
+    /// The records of this read are in `out[output_start..]`.
+    #[inline]
+    fn finish(
+        self,
+        stop: Option<ScanStop>,
+        output_start: usize,
+        out: &mut BytesMut,
+    ) -> NonBlockingGetOutcome {
+        if stop == Some(ScanStop::NotInMemory) && self.result.message_count == 0 {
+            return NonBlockingGetOutcome::Cold;
+        }
+
+        let has_quick_limits = self.filters_by_properties && !self.may_block;
+        if has_quick_limits && stop != Some(ScanStop::ResponseFull) && self.has_more_units() {
+            out.truncate(output_start);
+            return NonBlockingGetOutcome::Cold;
+        }
+
+        let has_records = self.first_phy_offset < self.end_phy_offset;
+        if self.may_block && self.result.suggest_pulling_from_slave && has_records {
+            self.store
+                .drop_page_cache(self.first_phy_offset, self.end_phy_offset);
+        }
+        NonBlockingGetOutcome::Done(self.result)
+    }
+}
+
+/// The limits of one response: those of the request, and those of the store's configuration.
 struct GetMessageTransferLimits {
     requested_max_count: u32,
     requested_max_bytes: usize,
@@ -478,24 +696,24 @@ struct GetMessageTransferLimits {
 }
 
 impl GetMessageTransferLimits {
-    fn new(live: &DynamicStoreConfig, request: &GetMessageRequest<'_>) -> Self {
+    fn new(dynamic_config: &DynamicStoreConfig, request: &GetMessageRequest<'_>) -> Self {
         Self {
             requested_max_count: request.max_count,
             requested_max_bytes: request.max_bytes,
-            max_bytes_and_count_in_memory: live.transfer_in_memory(),
-            max_bytes_and_count_on_disk: live.transfer_on_disk(),
+            max_bytes_and_count_in_memory: dynamic_config.transfer_in_memory(),
+            max_bytes_and_count_on_disk: dynamic_config.transfer_on_disk(),
         }
     }
 
     /// Whether the next record exceeds a limit. The first record is always returned.
-    fn reached(&self, result: &GetMessageResult, size: usize, on_disk: bool) -> bool {
-        let (count, bytes) = self.remaining(result, on_disk);
+    fn reached(&self, result: &GetMessageResult, size: usize, is_on_disk: bool) -> bool {
+        let (count, bytes) = self.remaining(result, is_on_disk);
         result.message_count > 0 && (count == 0 || size > bytes)
     }
 
-    /// Records and bytes that may still follow.
-    fn remaining(&self, result: &GetMessageResult, on_disk: bool) -> (u32, usize) {
-        let (bytes, count) = if on_disk {
+    /// How many more records and bytes the response may take.
+    fn remaining(&self, result: &GetMessageResult, is_on_disk: bool) -> (u32, usize) {
+        let (bytes, count) = if is_on_disk {
             self.max_bytes_and_count_on_disk
         } else {
             self.max_bytes_and_count_in_memory
@@ -512,6 +730,7 @@ impl GetMessageTransferLimits {
 }
 
 impl GetMessageResult {
+    /// A result without messages.
     fn without(
         status: GetMessageStatus,
         next_begin_offset: i64,

@@ -1,4 +1,5 @@
-//! What only light queues can do: they are counted, listed, and removed by a record of the log.
+//! Operations that exist only for light queues: counting, listing, and removal by a record in the
+//! log.
 
 use super::*;
 use crate::commit_log::lmq::{REMOVED_NAMES, STATE_TOPIC};
@@ -7,7 +8,7 @@ use crate::consume_queue::light::{LightQueueOffsetSummary, PAGE_QUEUES};
 /// Light queues whose removal is in the log. Until [`MessageStore::finish_removal`], new messages
 /// continue with their old offsets.
 pub struct PendingLightQueueRemoval {
-    /// Each with the offset at which it ended.
+    /// Each removed queue, with the offset at which it ended.
     queues_with_end_offset: Vec<(Arc<ConsumeQueue>, i64)>,
     /// The queues are gone when the confirm offset has reached this position.
     pub removal_end_phy_offset: u64,
@@ -23,8 +24,9 @@ impl PendingLightQueueRemoval {
 }
 
 impl MessageStore {
-    /// Whether this name is that of a light queue here. Without [`StoreConfig::enable_lmq`], only
-    /// those of lite topics are, unless the store had others when it was opened.
+    /// Whether this store treats the name as that of a light queue. Without
+    /// [`StoreConfig::enable_lmq`], only the queues of lite topics are light queues, unless the
+    /// store had other light queues when it was opened.
     pub fn is_light_queue(&self, topic: &str) -> bool {
         self.queues.light_queue_index.owns(topic)
     }
@@ -32,8 +34,10 @@ impl MessageStore {
     /// A light queue by its full name; `None` if it has no message yet, or was removed. Does not
     /// block.
     pub fn light_queue(&self, queue: &str) -> Option<LightQueueOffsetSummary> {
-        let info = self.queues.light_queue_index.info(queue);
-        info.filter(|info| info.max_offset > 0)
+        self.queues
+            .light_queue_index
+            .info(queue)
+            .filter(|info| info.max_offset > 0)
     }
 
     /// Number of light queues, including those of lite topics.
@@ -51,9 +55,11 @@ impl MessageStore {
         self.queues.light_queue_index.parents()
     }
 
-    /// Some light queues of one of the [parents](Self::light_queue_parents), with their full names
-    /// and in no order. Begin with the cursor 0; the second result is the next one, or `None` at
-    /// the end. A page can be empty although more follow. Messages wait while one is copied.
+    /// One page of the light queues of a [parent](Self::light_queue_parents), with their full names
+    /// and in no particular order.
+    ///
+    /// Begin with the cursor 0. The second result is the next cursor, or `None` at the end. A page
+    /// can be empty although more follow. Messages for light queues wait while a page is copied.
     pub fn light_queue_page(
         &self,
         parent: &str,
@@ -83,13 +89,14 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// As [`MessageStore::append_with`]. `Busy` if one of the queues has got another message.
+    /// As [`MessageStore::append_with`]. `Busy` if one of the queues has received another message.
     pub fn append_removal(
         &self,
         record: PutMessage<'_>,
         queues: &[(String, i64)],
     ) -> Result<PendingLightQueueRemoval, PutError> {
         debug_assert_eq!(record.queue.topic(), STATE_TOPIC);
+
         let names: Vec<&str> = queues.iter().map(|(name, _)| &**name).collect();
         let property = format!("{REMOVED_NAMES}\u{1}{}\u{2}", names.join(","));
         let properties = [property.as_bytes(), record.properties].concat();
@@ -97,24 +104,33 @@ impl MessageStore {
             properties: &properties,
             ..record
         }];
-        let queues: Vec<(Arc<ConsumeQueue>, i64)> = queues
+
+        let queues_with_end_offset: Vec<(Arc<ConsumeQueue>, i64)> = queues
             .iter()
             .map(|(name, end)| (self.queues.light_queue_index.get(name), *end))
             .collect();
+
         self.check_writable(AppendPriorityOnFullDisk::FollowUp, || properties.len())?;
         let mut encoded = SmallVec::new();
         self.encode(&messages, usize::MAX, &mut encoded)?;
-        let handles = queues.iter().map(|(queue, _)| Arc::clone(queue));
+        let handles = queues_with_end_offset
+            .iter()
+            .map(|(queue, _)| Arc::clone(queue));
         encoded[0].lmq_dispatch = Some(RecordLmqDispatchPlan::removal(&properties, handles));
+
         let appended = self.append_encoded(&messages, &mut encoded, || {
-            if queues.iter().all(|(queue, end)| queue.end_offset() == *end) {
+            if queues_with_end_offset
+                .iter()
+                .all(|(queue, end)| queue.end_offset() == *end)
+            {
                 Ok(())
             } else {
                 Err(PutError::Busy("a light queue has got another message"))
             }
         })?;
         Ok(PendingLightQueueRemoval {
-            queues_with_end_offset: queues,
+            queues_with_end_offset,
+
             removal_end_phy_offset: appended.end_phy_offset,
         })
     }
@@ -130,27 +146,30 @@ impl MessageStore {
         }
     }
 
-    /// Removes the light queue with this name, or the lite queues of the topic with this name,
-    /// which was deleted at this position of the log. Queues that began later stay.
+    /// Removes the light queue named `topic`, or the lite queues of the parent `topic`, which was
+    /// deleted at this position of the log. Queues that began after that position stay.
     ///
     /// # Errors
     ///
     /// If the index cannot be written.
     pub fn delete_light_queues(&self, topic: &str, position: u64) -> Result<(), StoreError> {
-        let light = &self.queues.light_queue_index;
+        let light_index = &self.queues.light_queue_index;
         let remove = |page: Vec<(String, LightQueueOffsetSummary)>| {
             if page.is_empty() {
                 return Ok(());
             }
             self.change_light_queues(|| {
-                for (queue, _) in page.iter().filter(|(q, _)| !light.began_from(q, position)) {
-                    light.restart(queue, 0, 0);
+                for (queue, _) in page
+                    .iter()
+                    .filter(|(q, _)| !light_index.began_from(q, position))
+                {
+                    light_index.restart(queue, 0, 0);
                 }
             })
         };
-        remove(Vec::from_iter(
-            light.info(topic).map(|info| (topic.to_owned(), info)),
-        ))?;
+
+        let queue_of_that_name = light_index.info(topic).map(|info| (topic.to_owned(), info));
+        remove(Vec::from_iter(queue_of_that_name))?;
         if !topic.is_empty() {
             self.light_queue_pages(topic).try_for_each(remove)?;
         }
@@ -165,19 +184,24 @@ impl MessageStore {
     ///
     /// If the index cannot be written.
     pub fn set_light_queue_end(&self, queue: &str, end: i64) -> Result<(), StoreError> {
-        let light = &self.queues.light_queue_index;
+        let light_index = &self.queues.light_queue_index;
         let is_outdated = || {
-            light.info(queue).map_or(end > 0, |info| {
-                let max = info.max_offset;
-                info.min_offset == info.next_append_offset && (max < end || end == 0 && max > 0)
+            light_index.info(queue).map_or(end > 0, |info| {
+                let is_empty = info.min_offset == info.next_append_offset;
+                let is_too_short = info.max_offset < end;
+                let was_removed = end == 0 && info.max_offset > 0;
+                is_empty && (is_too_short || was_removed)
             })
         };
+
         if !is_outdated() {
             return Ok(());
         }
+
+        // Check again under the locks, because a message may have been appended meanwhile.
         self.change_light_queues(|| {
             if is_outdated() {
-                light.restart(queue, end, self.clock.now_ms());
+                light_index.restart(queue, end, self.clock.now_ms());
             }
         })
     }
@@ -189,7 +213,7 @@ impl MessageStore {
             let _append = self.append_state.lock();
             change();
         }
-        // While we held the lock, other threads left their records for us to write.
+        // While we held the writer lock, other threads left their records for us to write.
         self.drive();
         recovery::ignore_disk_full(self.queues.light_queue_index.write_if_large())
     }

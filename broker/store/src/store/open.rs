@@ -23,7 +23,7 @@ use crate::recovery::checkpoint::{
 };
 use crate::recovery::flush_mark::{self, CommitLogFlushStateFile, SavedCommitLogFlushState};
 use crate::recovery::lost_tail::LostTailMarker;
-use crate::recovery::{self, StoreRecoveryResult, format_check, identity};
+use crate::recovery::{self, PreviousStop, StoreRecoveryResult, format_check, identity};
 
 /// A file of the light queues' journal is this many times smaller than one of the log.
 const JOURNAL_FILES_PER_SEGMENT: u64 = 4;
@@ -65,15 +65,16 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Whether this start has found another log than the one that the store had before. What is kept
-    /// about that log elsewhere, such as its epochs or a vote, does not describe this one.
+    /// Whether this start found a different log from the one that the store had before. State that
+    /// is kept about the old log elsewhere, such as its epochs or a vote, does not apply to this
+    /// one.
     pub fn was_log_replaced(&self) -> bool {
         self.was_log_replaced
     }
 
-    /// If the log may have lost records that consumers have read: where it ended when that was
-    /// noticed. The store notices a power cut, a restored backup and a log that was replaced. The
-    /// suspicion outlasts restarts, until [`Self::clear_lost_tail`].
+    /// If the log may have lost records that consumers have read, returns where it ended when that
+    /// was noticed. The store notices a power cut, a restored backup and a replaced log. The mark
+    /// survives restarts, until [`Self::clear_lost_tail`] is called.
     pub fn lost_tail(&self) -> Option<u64> {
         self.lost_tail.get()
     }
@@ -83,196 +84,258 @@ impl MessageStore {
         self.lost_tail.set(self.appended_offset());
     }
 
-    /// Ends [`Self::lost_tail`]. May block.
+    /// Clears the mark that [`Self::lost_tail`] reports. May block.
     pub fn clear_lost_tail(&self) {
         self.lost_tail.clear();
     }
 }
 
 impl RecoveredStoreComponents {
+    /// Locks the store's directory, opens its files, recovers them and creates the file `abort`.
     pub(super) fn open(
         config: &StoreConfig,
         clock: &Arc<dyn Clock>,
         disk: &Arc<dyn Disk>,
     ) -> Result<Self, StoreError> {
-        let root = config.root.clone();
-        fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
-        let mut root_lock = lock(&root)?;
-        MessageStore::check(config)?;
-        root_lock.include_log(&config.commit_log_dir())?;
+        let root = &config.root;
+        let store_dir_lock = lock_and_check(config)?;
 
-        let (flush_mark, noted) = CommitLogFlushStateFile::open(&root)?;
-        let io_failed = noted.is_some_and(|noted| noted.io_failed);
-        let clean = !abort_file(config).exists() && !io_failed;
+        let (flush_state_file, flush_state) = CommitLogFlushStateFile::open(root)?;
+        let io_failed = flush_state.is_some_and(|state| state.io_failed);
+        let was_clean = !abort_file(config).exists() && !io_failed;
         if io_failed {
-            // Remove unsynced content from the page cache. Queues and index are then repaired from
-            // what is on disk, as after a power cut.
-            let queues = ["consumequeue", light::DIRECTORY].map(|name| root.join(name));
-            for directory in queues.into_iter().chain([index_dir(&root)]) {
-                flush_mark::drop_dir_page_cache(&directory, &**disk)
-                    .map_err(|e| StoreError::io("read", directory, e))?;
-            }
+            drop_cached_queues_and_index(config, &**disk)?;
         }
-        let log = Arc::new(CommitLogSegments::open(
-            config.commit_log_dir(),
-            config.segment_size,
-            disk.clone(),
-        )?);
-        log.check_complete(config.raft_log.is_some())?;
-        log.set_read_ahead(config.read_ahead);
-        let compacted = match config.raft_log {
-            Some(_) => Some(frame::prepare(&log)?),
-            None => None,
-        };
-        if log.segment_size() < 2 * END_FILE_MIN_BLANK {
-            return Err(StoreError::Invalid(format!(
-                "commit log files of {} bytes are too small for a record",
-                log.segment_size()
-            )));
-        }
-        let light = LightQueueIndex::open(
-            root.join(light::DIRECTORY),
-            log.segment_size() / JOURNAL_FILES_PER_SEGMENT,
-            disk.clone(),
-            config.enable_lmq,
-        )?;
-        let queues = ConsumeQueueStore::open(
-            root.join("consumequeue"),
-            config.consume_queue_file_size,
-            disk.clone(),
-            log.clone(),
-            runtime::descriptors::cached_files(),
-            config.delay_levels_ms.clone(),
-            light,
-        )?;
 
-        // Every broker writes a checkpoint, and no backup contains one. The marker is set before
-        // that file is created.
-        let lost_tail = LostTailMarker::open(&root)?;
+        let (log, compaction_point) = open_log(config, disk)?;
+        let queues = open_queues(config, disk, &log)?;
+
+        // Every broker writes a checkpoint, and no backup contains one, so a log without it was
+        // restored. The marker is set before that file is created.
+        let lost_tail = LostTailMarker::open(root)?;
         if log.last_end() > 0 && !root.join("checkpoint").exists() {
             lost_tail.set(0);
         }
 
-        let (files, checkpoint, mut own) = StoreCheckpointFiles::open(&root)?;
-        if let Some(own) = own.as_mut().filter(|_| io_failed) {
+        let (checkpoint_files, saved_checkpoint, mut saved_offsets) =
+            StoreCheckpointFiles::open(root)?;
+        if io_failed && let Some(offsets) = &mut saved_offsets {
             // Treat this like a power cut: data that was not synced may be missing, although the
             // machine kept running.
-            own.os_boot_id = [0; 16];
+            offsets.os_boot_id = [0; 16];
         }
-        let lost_end = own
-            .as_ref()
-            .filter(|own| own.dispatched_phy_offset > log.last_end().max(log.min_offset()));
-        if let Some(own) = lost_end {
-            tracing::error!(
-                reached = own.dispatched_phy_offset,
-                ends = log.last_end(),
-                directory = %log.dir().display(),
-                "the last files of the commit log are missing, with their messages"
-            );
-        }
-        let left = PreviousStoreRunState {
-            was_clean_shutdown: clean,
+        let previous_run = PreviousStoreRunState::inspect(
+            config,
+            &log,
+            saved_offsets.as_ref(),
+            was_clean,
             io_failed,
-            are_last_segments_missing: lost_end.is_some(),
-            same_boot_and_synced_offset: own.as_ref().map(|own| {
-                (
-                    is_same_boot(&own.os_boot_id),
-                    own.dispatch_synced_phy_offset,
-                )
-            }),
-            started_since_os_boot: began_in_this_boot(config),
+        );
+        let index = open_index(config, disk, clock, &previous_run)?;
+
+        let previous_stop = PreviousStop {
+            was_clean,
+            flushed_offset: match flush_state {
+                Some(state) if !io_failed => state.flushed_offset,
+                _ => 0,
+            },
         };
-        let index = if config.message_index_enable {
-            let slots = config.max_hash_slot_num;
-            let max = config.max_index_num;
-            Some(IndexService::open(
-                index_dir(&root),
-                slots,
-                max,
-                disk.clone(),
-                clock.clone(),
-                left.index_shutdown_kind(),
-            )?)
-        } else {
-            None
-        };
-        let recovered = recovery::recover(
+        let recovery_result = recovery::recover(
             &log,
             &queues,
             index.as_ref(),
             config,
-            (
-                clean,
-                noted.filter(|_| !io_failed).map_or(0, |n| n.flushed_offset),
-            ),
-            &checkpoint,
-            own,
+            previous_stop,
+            &saved_checkpoint,
+            saved_offsets,
         )?;
-        let end = recovered.end_phy_offset;
+        let end = recovery_result.end_phy_offset;
 
-        let last_shutdown = if recovered.was_log_replaced {
+        let last_shutdown = if recovery_result.was_log_replaced {
             LastShutdown::PowerLost
         } else {
-            left.last_shutdown()
+            previous_run.last_shutdown()
         };
         if last_shutdown == LastShutdown::PowerLost || lost_tail.get().is_some() {
             lost_tail.set(end);
         }
 
-        // After a failure the files stay, and the next start tries again.
+        // If the import fails, the light queues' files stay, and the next start tries again.
         recovery::ignore_disk_full(queues.import_light_queues(clock.now_ms()))?;
-        if !clean {
+        if !was_clean {
             queues.mark_all_unsynced();
         }
-        let flushed = flushed(clean, noted, end, config);
-        let flushed = flushed.max(log.min_offset().min(end));
-        flush_mark.begin(flushed)?;
-        let flushed_offset = if io_failed {
-            log.rewrite_and_sync(flushed, end)?;
-            end
+
+        // After an I/O failure, the unsynced end of the log is written again and synced right away.
+        let mut flushed_offset = certainly_flushed_offset(was_clean, flush_state, end, config)
+            .max(log.min_offset().min(end));
+        flush_state_file.begin(flushed_offset)?;
+        if io_failed {
+            log.rewrite_and_sync(flushed_offset, end)?;
+            flushed_offset = end;
+        }
+        let previous_run_end_phy_offset = if was_clean || flush_state.is_none() {
+            0
         } else {
-            flushed
+            end
         };
-        let previous_process_end = if clean || noted.is_none() { 0 } else { end };
-        let frames = match compacted {
-            Some(compacted) => Some(RaftFramePositionIndex::open(log.clone(), compacted, end)?),
+
+        let raft_frame_index = match compaction_point {
+            Some(point) => Some(RaftFramePositionIndex::open(log.clone(), point, end)?),
             None => None,
         };
-        let checkpoint = persist_recovery(&files, &recovered, checkpoint, config)?;
+        let checkpoint = persist_recovery(
+            &checkpoint_files,
+            &recovery_result,
+            saved_checkpoint,
+            config,
+        )?;
         tracing::info!(
-            clean,
+            clean = was_clean,
             min = log.min_offset(),
             end,
-            records = recovered.scanned_record_count,
+            records = recovery_result.scanned_record_count,
             queues = queues.count(),
             "the store is recovered"
         );
-        // After a power loss, other brokers must first be informed that messages may be missing. If
-        // this process dies before that, the next one must not mistake the stop for a harmless one,
-        // so no boot id is saved.
-        let boot = match last_shutdown {
-            LastShutdown::PowerLost => None,
-            LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
-        };
-        create_abort_file(config, boot, &**disk)
-            .map_err(|e| StoreError::io("create", abort_file(config), e))?;
+        mark_running(config, &**disk, last_shutdown)?;
 
         Ok(Self {
-            store_dir_lock: root_lock,
+            store_dir_lock,
             log,
-            raft_frame_index: frames,
+            raft_frame_index,
             queues,
             index,
-            checkpoint_files: files,
+            checkpoint_files,
             checkpoint,
-            flush_state_file: flush_mark,
-            recovery_result: recovered,
+            flush_state_file,
+            recovery_result,
             last_shutdown,
             lost_tail,
             flushed_offset,
-            previous_run_end_phy_offset: previous_process_end,
+            previous_run_end_phy_offset,
         })
     }
+}
+
+/// Locks the directories of the store and of its log, and checks that this broker can open the
+/// store.
+fn lock_and_check(config: &StoreConfig) -> Result<StoreDirLock, StoreError> {
+    let root = &config.root;
+    fs::create_dir_all(root).map_err(|e| StoreError::io("create", root, e))?;
+    let mut store_dir_lock = lock(root)?;
+    MessageStore::check(config)?;
+    store_dir_lock.include_log(&config.commit_log_dir())?;
+    Ok(store_dir_lock)
+}
+
+/// Removes queues and index from the page cache, with any content whose sync has failed. They are
+/// then repaired from what is on disk, as after a power cut.
+fn drop_cached_queues_and_index(config: &StoreConfig, disk: &dyn Disk) -> Result<(), StoreError> {
+    let root = &config.root;
+    for directory in [
+        root.join("consumequeue"),
+        root.join(light::DIRECTORY),
+        index_dir(root),
+    ] {
+        flush_mark::drop_dir_page_cache(&directory, disk)
+            .map_err(|e| StoreError::io("read", directory, e))?;
+    }
+    Ok(())
+}
+
+/// Opens the files of the log. For a Raft log, also returns up to where it was compacted.
+fn open_log(
+    config: &StoreConfig,
+    disk: &Arc<dyn Disk>,
+) -> Result<
+    (
+        Arc<CommitLogSegments>,
+        Option<frame::RaftCompactionPointFile>,
+    ),
+    StoreError,
+> {
+    let log = Arc::new(CommitLogSegments::open(
+        config.commit_log_dir(),
+        config.segment_size,
+        disk.clone(),
+    )?);
+    log.check_complete(config.raft_log.is_some())?;
+    log.set_read_ahead(config.read_ahead);
+
+    let compaction_point = match config.raft_log {
+        Some(_) => Some(frame::prepare(&log)?),
+        None => None,
+    };
+
+    if log.segment_size() < 2 * END_FILE_MIN_BLANK {
+        return Err(StoreError::Invalid(format!(
+            "commit log files of {} bytes are too small for a record",
+            log.segment_size()
+        )));
+    }
+    Ok((log, compaction_point))
+}
+
+/// Opens the consume queues and the index of the light queues.
+fn open_queues(
+    config: &StoreConfig,
+    disk: &Arc<dyn Disk>,
+    log: &Arc<CommitLogSegments>,
+) -> Result<ConsumeQueueStore, StoreError> {
+    let light_index = LightQueueIndex::open(
+        config.root.join(light::DIRECTORY),
+        log.segment_size() / JOURNAL_FILES_PER_SEGMENT,
+        disk.clone(),
+        config.enable_lmq,
+    )?;
+    ConsumeQueueStore::open(
+        config.root.join("consumequeue"),
+        config.consume_queue_file_size,
+        disk.clone(),
+        log.clone(),
+        runtime::descriptors::cached_files(),
+        config.delay_levels_ms.clone(),
+        light_index,
+    )
+}
+
+/// Opens the index of message keys, if it is enabled.
+fn open_index(
+    config: &StoreConfig,
+    disk: &Arc<dyn Disk>,
+    clock: &Arc<dyn Clock>,
+    previous_run: &PreviousStoreRunState,
+) -> Result<Option<IndexService>, StoreError> {
+    if !config.message_index_enable {
+        return Ok(None);
+    }
+    let index = IndexService::open(
+        index_dir(&config.root),
+        config.max_hash_slot_num,
+        config.max_index_num,
+        disk.clone(),
+        clock.clone(),
+        previous_run.index_shutdown_kind(),
+    )?;
+    Ok(Some(index))
+}
+
+/// Creates the file `abort`, which marks the store as running.
+fn mark_running(
+    config: &StoreConfig,
+    disk: &dyn Disk,
+    last_shutdown: LastShutdown,
+) -> Result<(), StoreError> {
+    // After a power loss, other brokers must first be informed that messages may be missing. If
+    // this process dies before that, the next one must not mistake the stop for a harmless one, so
+    // no boot id is saved.
+    let boot = match last_shutdown {
+        LastShutdown::PowerLost => None,
+        LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
+    };
+    create_abort_file(config, boot, disk)
+        .map_err(|e| StoreError::io("create", abort_file(config), e))
 }
 
 /// What the last process left behind.
@@ -282,53 +345,111 @@ pub(super) struct PreviousStoreRunState {
     /// A write or a sync of the process failed.
     pub(super) io_failed: bool,
     pub(super) are_last_segments_missing: bool,
-    /// Our own offsets exist: were they saved since the machine started? And up to where were
-    /// queues and index synced?
-    pub(super) same_boot_and_synced_offset: Option<(bool, u64)>,
-    /// The process began since the machine started.
+    /// `None` if there are no valid saved offsets.
+    pub(super) saved_offsets: Option<SavedOffsetsSummary>,
+    /// The process started since the machine last booted.
     pub(super) started_since_os_boot: bool,
 }
 
+/// What the saved offsets reveal about the last process.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SavedOffsetsSummary {
+    /// The offsets were saved since the machine last booted.
+    is_same_boot: bool,
+    /// Queues and index were synced up to this position.
+    synced_phy_offset: u64,
+}
+
 impl PreviousStoreRunState {
-    pub(super) fn last_shutdown(&self) -> LastShutdown {
-        match self.same_boot_and_synced_offset {
-            // Slaves or other members may still have the missing messages.
-            _ if self.are_last_segments_missing => LastShutdown::PowerLost,
-            _ if self.was_clean_shutdown => LastShutdown::Clean,
-            Some((true, _)) => LastShutdown::Killed,
-            // A process that died shortly after its start has not saved any offsets yet.
-            _ if self.started_since_os_boot && !self.io_failed => LastShutdown::Killed,
-            _ => LastShutdown::PowerLost,
+    /// Collects what the files show about the last process. Logs an error if the last files of the
+    /// log are missing.
+    fn inspect(
+        config: &StoreConfig,
+        log: &CommitLogSegments,
+        saved_offsets: Option<&CrashRecoveryCheckpoint>,
+        was_clean_shutdown: bool,
+        io_failed: bool,
+    ) -> Self {
+        let offsets_past_end = saved_offsets
+            .filter(|offsets| offsets.dispatched_phy_offset > log.last_end().max(log.min_offset()));
+        if let Some(offsets) = offsets_past_end {
+            tracing::error!(
+                reached = offsets.dispatched_phy_offset,
+                ends = log.last_end(),
+                directory = %log.dir().display(),
+                "the last files of the commit log are missing, with their messages"
+            );
+        }
+
+        Self {
+            was_clean_shutdown,
+            io_failed,
+            are_last_segments_missing: offsets_past_end.is_some(),
+            saved_offsets: saved_offsets.map(|offsets| SavedOffsetsSummary {
+                is_same_boot: is_same_boot(&offsets.os_boot_id),
+                synced_phy_offset: offsets.dispatch_synced_phy_offset,
+            }),
+            started_since_os_boot: began_in_this_boot(config),
         }
     }
 
-    /// The same for the index.
+    pub(super) fn last_shutdown(&self) -> LastShutdown {
+        // Slaves or other members may still have the missing messages.
+        if self.are_last_segments_missing {
+            return LastShutdown::PowerLost;
+        }
+        if self.was_clean_shutdown {
+            return LastShutdown::Clean;
+        }
+
+        let saved_in_this_boot = self
+            .saved_offsets
+            .is_some_and(|offsets| offsets.is_same_boot);
+        // A process that died shortly after its start has not saved any offsets yet.
+        if saved_in_this_boot || (self.started_since_os_boot && !self.io_failed) {
+            LastShutdown::Killed
+        } else {
+            LastShutdown::PowerLost
+        }
+    }
+
+    /// How the last process ended, as far as the recovery of the index is concerned.
     pub(super) fn index_shutdown_kind(&self) -> LastShutdownForIndexRecovery {
-        match self.same_boot_and_synced_offset {
-            _ if self.was_clean_shutdown => LastShutdownForIndexRecovery::Clean,
-            Some((false, synced)) => LastShutdownForIndexRecovery::PowerLost(synced),
+        if self.was_clean_shutdown {
+            return LastShutdownForIndexRecovery::Clean;
+        }
+        match self.saved_offsets {
+            Some(offsets) if !offsets.is_same_boot => {
+                LastShutdownForIndexRecovery::PowerLost(offsets.synced_phy_offset)
+            }
             _ => LastShutdownForIndexRecovery::Killed,
         }
     }
 }
 
-/// Up to where the log is on disk for certain. After a crash, its end may exist only in the page
-/// cache, and the first flush syncs it.
-pub(super) fn flushed(
-    clean: bool,
-    noted: Option<SavedCommitLogFlushState>,
+/// The position up to which the log is certainly on disk. After a crash, the log's end may exist
+/// only in the page cache, and the first flush syncs it.
+fn certainly_flushed_offset(
+    was_clean: bool,
+    flush_state: Option<SavedCommitLogFlushState>,
     end: u64,
     config: &StoreConfig,
 ) -> u64 {
+    if was_clean {
+        return end;
+    }
+
     let is_raft_log = config.raft_log.is_some();
-    match noted {
-        _ if clean => end,
-        Some(noted) if is_raft_log => noted.flushed_offset.min(end),
-        // More is unsynced than one of our processes can leave. So another broker has written to
+    match flush_state {
+        Some(state) if is_raft_log => state.flushed_offset.min(end),
+        // If more seems unsynced than one of our processes can leave, another broker has written to
         // this log since, and only the last part may be unsynced.
-        Some(noted) => {
-            let bound = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
-            noted.flushed_offset.max(end.saturating_sub(bound)).min(end)
+        Some(state) => {
+            let max_unflushed_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
+            state
+                .flushed_offset
+                .max(end.saturating_sub(max_unflushed_bytes))
+                .min(end)
         }
         // In a dledger group, an entry must not be counted as stored if a power cut could still
         // remove it.
@@ -337,8 +458,8 @@ pub(super) fn flushed(
     }
 }
 
-/// Saves what recovery found to be no longer valid, before new content takes its place. Returns the
-/// checkpoint.
+/// Invalidates on disk what recovery found to be stale, before new content takes its place. Returns
+/// the updated checkpoint.
 pub(super) fn persist_recovery(
     files: &StoreCheckpointFiles,
     recovered: &StoreRecoveryResult,
@@ -346,7 +467,8 @@ pub(super) fn persist_recovery(
     config: &StoreConfig,
 ) -> Result<StoreCheckpoint, StoreError> {
     if recovered.queues_rebuilt {
-        // The queues were rebuilt and are not on disk yet. With 0, a Java broker knows this too.
+        // The queues were rebuilt and are not on disk yet. A timestamp of 0 tells that to a Java
+        // broker, too.
         checkpoint.logics_msg_timestamp = 0;
         let offsets = CrashRecoveryCheckpoint {
             checkpoint,
@@ -357,6 +479,7 @@ pub(super) fn persist_recovery(
             .and_then(|()| files.sync())
             .map_err(|e| StoreError::io("write", config.root.join("checkpoint"), e))?;
     }
+
     if !recovered.was_recovery_checkpoint_valid {
         // The offsets describe content that no longer exists.
         files
@@ -375,14 +498,20 @@ mod tests {
         was_clean_shutdown: false,
         io_failed: false,
         are_last_segments_missing: false,
-        same_boot_and_synced_offset: Some((true, 70)),
+        saved_offsets: Some(SavedOffsetsSummary {
+            is_same_boot: true,
+            synced_phy_offset: 70,
+        }),
         started_since_os_boot: true,
     };
 
     #[test]
     fn a_stop_is_harmless_only_if_no_unsynced_data_can_be_missing() {
-        let own = |same_boot_and_synced_offset| PreviousStoreRunState {
-            same_boot_and_synced_offset,
+        let own = |offsets: Option<(bool, u64)>| PreviousStoreRunState {
+            saved_offsets: offsets.map(|(is_same_boot, synced_phy_offset)| SavedOffsetsSummary {
+                is_same_boot,
+                synced_phy_offset,
+            }),
             ..LEFT
         };
         for (case, left, stop) in [

@@ -13,10 +13,11 @@ use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
 use crate::error::{ReadError, StoreError};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 
-/// Consumers that were running when their master went away are back within this time.
+/// Consumers that were running when their master failed reconnect within this time.
 const CONSUMER_RECONNECT_WINDOW: Duration = Duration::from_mins(10);
 
-/// Records that one query by key returns at most, whatever is asked (upstream `maxMsgsNumBatch`).
+/// Maximum number of records that one query by key returns, even if more are requested (upstream
+/// `maxMsgsNumBatch`).
 const MAX_QUERY: usize = 64;
 /// Limit of the bytes of one query's records. The first record may be longer.
 const MAX_QUERY_BYTES: usize = 8 << 20;
@@ -24,7 +25,7 @@ const MAX_QUERY_BYTES: usize = 8 << 20;
 /// If the gap between two records is not larger than this, they are read together.
 const MAX_GAP: u64 = 16 << 10;
 
-/// Entries of a Raft log that are searched for its first record.
+/// Maximum number of entries of a Raft log that are searched for its first record.
 const MAX_SKIPPED_FRAMES: usize = 256;
 
 fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
@@ -33,66 +34,90 @@ fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
 }
 
 impl MessageStore {
-    /// Whether the record of a queue's unit is visible. A record enters its queue a moment before,
-    /// and its arrival is reported afterwards.
+    /// Whether the record of a queue's unit is visible to consumers. A record enters its queue
+    /// shortly before it becomes visible, and the arrival listeners are called afterwards.
     pub fn is_visible(&self, phy_offset: u64, size: u32) -> bool {
-        // A unit that only fills a gap of a queue names no record: it is not waited for.
-        let end = phy_offset + u64::from(size);
-        u64::from(size) > self.log.segment_size() || end <= self.confirm_offset()
+        // A filler unit only closes a gap in a queue, so there is no record to wait for.
+        let is_filler = u64::from(size) > self.log.segment_size();
+        is_filler || phy_offset + u64::from(size) <= self.confirm_offset()
     }
 
-    /// Reads the records at these positions, which must be in ascending order, into `out`. Returns
-    /// the place of each record, None if it is not in the log. Neighbours are read at once. May
-    /// read from disk.
+    /// Reads records into `out`. `locations` are their positions and sizes, in ascending order.
+    /// Returns the range of each record in `out`, or `None` if it is not in the log. Neighbouring
+    /// records are read together. May read from disk.
     ///
     /// # Errors
     ///
     /// If a file cannot be read now.
     pub fn read_records(
         &self,
-        places: &[(u64, u32)],
+        locations: &[(u64, u32)],
         out: &mut Vec<u8>,
     ) -> Result<Vec<Option<Range<usize>>>, ReadError> {
-        let min = self.min_phy_offset();
-        let confirm = self.confirm_offset();
-        let segment = |at: u64| at / self.log.segment_size();
-        let mut found = Vec::with_capacity(places.len());
-        let mut rest = places;
-        while let Some(&(first, _)) = rest.first() {
-            let mut end = first;
-            let mut count = 0;
-            for &(at, size) in rest {
-                let close = (first..=end + MAX_GAP).contains(&at);
-                if count > 0 && !(close && segment(at) == segment(first)) {
-                    break;
-                }
-                end = end.max(at + u64::from(size));
-                count += 1;
-            }
-            let start = out.len();
-            let held = first >= min && end <= confirm && end - first <= self.log.segment_size();
-            let read = held && self.read_log(first, (end - first) as usize, out).is_ok();
-            for &(at, size) in &rest[..count] {
-                let from = start + (at - first) as usize;
-                let place = from..from + size as usize;
-                let whole = read && record::is_valid(&out[place.clone()], at);
-                // A damaged or missing record must not affect the others.
-                found.push(if whole {
-                    Some(place)
+        let log_start = self.min_phy_offset();
+        let confirm_offset = self.confirm_offset();
+        let mut ranges = Vec::with_capacity(locations.len());
+
+        let mut remaining = locations;
+        while let Some(&(group_start, _)) = remaining.first() {
+            let (count, group_end) = self.leading_neighbours(remaining, group_start);
+            let group_len = group_end - group_start;
+            let out_start = out.len();
+            let is_in_log = group_start >= log_start
+                && group_end <= confirm_offset
+                && group_len <= self.log.segment_size();
+            let is_read = is_in_log && self.read_log(group_start, group_len as usize, out).is_ok();
+
+            for &(position, size) in &remaining[..count] {
+                let record_start = out_start + (position - group_start) as usize;
+                let range = record_start..record_start + size as usize;
+                if is_read && record::is_valid(&out[range.clone()], position) {
+                    ranges.push(Some(range));
                 } else {
-                    let record = self.record_at_known(at)?;
-                    record
-                        .filter(|r| r.len() == size as usize && record::is_valid(r, at))
-                        .map(|record| {
-                            let from = out.len();
-                            out.extend_from_slice(&record);
-                            from..out.len()
-                        })
-                });
+                    // A damaged or missing record must not affect the others, so try each alone.
+                    ranges.push(self.read_single_record(position, size, out)?);
+                }
             }
-            rest = &rest[count..];
+            remaining = &remaining[count..];
         }
-        Ok(found)
+        Ok(ranges)
+    }
+
+    /// Returns how many of the first `locations`, which begin at `start`, are close enough to be
+    /// read together, and the position at which they end.
+    #[inline]
+    fn leading_neighbours(&self, locations: &[(u64, u32)], start: u64) -> (usize, u64) {
+        let segment_of = |position: u64| position / self.log.segment_size();
+        let mut end = start;
+        let mut count = 0;
+        for &(position, size) in locations {
+            let is_close = (start..=end + MAX_GAP).contains(&position);
+            if count > 0 && !(is_close && segment_of(position) == segment_of(start)) {
+                break;
+            }
+            end = end.max(position + u64::from(size));
+            count += 1;
+        }
+        (count, end)
+    }
+
+    /// Appends one record to `out` and returns its range, if it is intact and has this size.
+    fn read_single_record(
+        &self,
+        position: u64,
+        size: u32,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Range<usize>>, ReadError> {
+        let Some(bytes) = self.record_at_known(position)? else {
+            return Ok(None);
+        };
+        if bytes.len() != size as usize || !record::is_valid(&bytes, position) {
+            return Ok(None);
+        }
+
+        let record_start = out.len();
+        out.extend_from_slice(&bytes);
+        Ok(Some(record_start..out.len()))
     }
 
     /// The visible record at `phy_offset`, which may be any number, for example from a client. Only
@@ -109,9 +134,10 @@ impl MessageStore {
         let Some(queue) = self.try_find_queue(record.topic, record.queue_id)? else {
             return Ok(None);
         };
+
         let unit = self.read_unit(&queue, record.queue_offset)?;
         let is_listed = unit.is_some_and(|unit| is_unit_of(unit, &record));
-        Ok(bytes.filter(|_| is_listed))
+        Ok(if is_listed { bytes } else { None })
     }
 
     /// Appends bytes of the log to `out`. Returns false if the log does not have them.
@@ -147,22 +173,25 @@ impl MessageStore {
     }
 
     fn read_unit(&self, queue: &ConsumeQueue, offset: i64) -> Result<Option<CqUnit>, ReadError> {
-        let mut one = Vec::with_capacity(1);
-        self.read_units(queue, offset, 1, &mut one)?;
-        Ok(one.pop())
+        let mut units = Vec::with_capacity(1);
+        self.read_units(queue, offset, 1, &mut units)?;
+        Ok(units.pop())
     }
 
     /// The visible record at a position that the store itself has reported, in a queue, an index or
-    /// the result of an append. `None` if it has expired, is missing or damaged. May read from disk.
+    /// the result of an append. `None` if it has expired, is missing or damaged. May read from
+    /// disk.
     ///
     /// # Errors
     ///
     /// If a file cannot be read now.
     pub fn record_at_known(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
-        let visible = self.confirm_offset().saturating_sub(phy_offset);
-        if phy_offset < self.min_phy_offset() || visible < END_FILE_MIN_BLANK {
+        let visible_bytes = self.confirm_offset().saturating_sub(phy_offset);
+        if phy_offset < self.min_phy_offset() || visible_bytes < END_FILE_MIN_BLANK {
             return Ok(None);
         }
+
+        // Read the record's size first, then the whole record.
         let read = |len, out: &mut Vec<u8>| self.read_if_present(phy_offset, len, out);
         let mut bytes = Vec::new();
         if !read(END_FILE_MIN_BLANK as usize, &mut bytes)? {
@@ -171,16 +200,17 @@ impl MessageStore {
         let CommitLogRecordKindAndSize::Record { size } = record::peek(&bytes) else {
             return Ok(None);
         };
-        let rest = self.log.segment_size() - phy_offset % self.log.segment_size();
+
+        let segment_rest = self.log.segment_size() - phy_offset % self.log.segment_size();
         bytes.clear();
-        let is_found = size as u64 <= rest.min(visible)
+        let is_found = size as u64 <= segment_rest.min(visible_bytes)
             && read(size, &mut bytes)?
             && StoredRecord::parse(&bytes, false).is_some_and(|r| r.phy_offset == phy_offset);
         Ok(is_found.then(|| bytes.into()))
     }
 
-    /// The record at this offset of a queue, or the queue's first if it begins later. `None` as for
-    /// [`MessageStore::record_at_known`].
+    /// The record at this offset of a queue, or the queue's first record if the queue begins later.
+    /// `None` if the record has expired, is missing or is damaged.
     ///
     /// # Errors
     ///
@@ -206,12 +236,15 @@ impl MessageStore {
                 to <= end && cursor.read(phy_offset, to, |piece| bytes.extend_from_slice(piece));
             is_read.then_some(bytes)
         };
+
         let head = read(phy_offset.checked_add(END_FILE_MIN_BLANK)?)?;
         let CommitLogRecordKindAndSize::Record { size } = record::peek(&head) else {
             return None;
         };
         let bytes = read(phy_offset.checked_add(size as u64)?)?;
         let record = StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
+
+        // The position may be any number, so the record's queue must list it there.
         let unit =
             self.queues
                 .unit_in_memory(record.topic, record.queue_id, record.queue_offset)?;
@@ -235,7 +268,8 @@ impl MessageStore {
         self.query_below(topic, key, max, (begin, end), u64::MAX)
     }
 
-    /// Like [`MessageStore::query`], for the records before a position of the log: the next page.
+    /// Like [`MessageStore::query`], but only for the records below the log position `below`. This
+    /// gives the next page of a query.
     ///
     /// # Errors
     ///
@@ -251,29 +285,33 @@ impl MessageStore {
         let Some(index) = &self.index else {
             return Ok(QueryMessageResult::default());
         };
+
         let hash = record::index_hash(record::java_hash(record::java_hash(0, topic), "#"), key);
         let max = max.min(MAX_QUERY);
-        let found = index
+        let phy_offsets = index
             .query(hash, max, begin, end, below)
             .map_err(|error| self.log.read_error_logger.of_index(&error))?;
+
         // The index contains only hashes and whole seconds. Remove records that do not match
         // exactly.
-        let wanted = |record: &Bytes| {
+        let is_match = |record: &Bytes| {
             StoredRecord::parse(record, false)
                 .is_some_and(|r| r.topic == topic && (begin..=end).contains(&r.store_timestamp))
         };
+
         let mut records = Vec::new();
-        let mut bytes = 0;
-        for phy_offset in found {
-            let Some(record) = self.record_at_known(phy_offset)?.filter(wanted) else {
+        let mut total_bytes = 0;
+        for phy_offset in phy_offsets {
+            let Some(record) = self.record_at_known(phy_offset)?.filter(is_match) else {
                 continue;
             };
-            bytes += record.len();
-            if bytes > MAX_QUERY_BYTES.max(record.len()) {
+            total_bytes += record.len();
+            if total_bytes > MAX_QUERY_BYTES.max(record.len()) {
                 break;
             }
             records.push(record);
         }
+
         Ok(QueryMessageResult {
             records,
             index_last_update_timestamp: index.last_timestamp(),
@@ -290,15 +328,20 @@ impl MessageStore {
     ) -> Result<Option<i64>, ReadError> {
         const STEP: usize = 1024;
         let mut units = Vec::new();
+
         while queue_offset < queue.max_offset() {
             units.clear();
             self.read_units(queue, queue_offset, STEP, &mut units)?;
+
             for unit in units.iter().filter(|unit| !unit.is_filler()) {
-                let position = u64::try_from(unit.phy_offset).ok();
-                let Some(mut phy_offset) = position.filter(|at| *at >= self.min_phy_offset())
+                let Some(mut phy_offset) = u64::try_from(unit.phy_offset)
+                    .ok()
+                    .filter(|position| *position >= self.min_phy_offset())
                 else {
                     return Ok(None);
                 };
+
+                // For a record in a lost file, use the first record of the next file that exists.
                 while self.log.is_lost(phy_offset) {
                     phy_offset =
                         phy_offset - phy_offset % self.log.segment_size() + self.log.segment_size();
@@ -345,40 +388,45 @@ impl MessageStore {
         if max <= min {
             return Ok(0);
         }
-        // Records before the start of the log count as old. A lost record counts with the time of
-        // the next one.
-        let before = |limit: &dyn Fn(i64) -> bool| {
-            partition(min, max, |i| {
-                Ok(self.store_time_from(&queue, i)?.is_none_or(limit))
+
+        // Binary search. Records before the start of the log are treated as old, and a lost record
+        // gets the time of the next one.
+        let first_offset_not = |is_earlier: &dyn Fn(i64) -> bool| {
+            partition(min, max, |offset| {
+                Ok(self.store_time_from(&queue, offset)?.is_none_or(is_earlier))
             })
         };
         match boundary {
-            BoundaryType::Lower => before(&|time| time < timestamp),
-            BoundaryType::Upper => Ok((before(&|time| time <= timestamp)? - 1).max(min)),
+            BoundaryType::Lower => first_offset_not(&|time| time < timestamp),
+            BoundaryType::Upper => Ok((first_offset_not(&|time| time <= timestamp)? - 1).max(min)),
         }
     }
 
-    /// Notes that this broker takes messages as a master from now on.
+    /// Notes that this broker accepts messages as a master from now on.
     pub fn record_promotion(&self) {
         *self.became_master_offset_and_time.lock() =
             Some((self.appended_offset(), self.clock.monotonic()));
     }
 
-    /// Notes that a topic was deleted. If it is created again, running consumers have read further
-    /// than its new queues go. That must not end what a take-over shortly before has begun.
+    /// Notes that a topic was deleted. If it is created again, running consumers have offsets past
+    /// the end of its new queues, just as after a failover. If this broker was promoted shortly
+    /// before, the log position of that promotion is kept.
     pub(crate) fn record_topic_deletion(&self) {
         let now = self.clock.monotonic();
-        let mut taken_over = self.became_master_offset_and_time.lock();
-        let recent =
-            taken_over.filter(|(_, when)| now.saturating_sub(*when) <= CONSUMER_RECONNECT_WINDOW);
-        let log_end = recent.map_or_else(|| self.appended_offset(), |(log_end, _)| log_end);
-        *taken_over = Some((log_end, now));
+        let mut promotion = self.became_master_offset_and_time.lock();
+        let recent_promotion =
+            promotion.filter(|(_, time)| now.saturating_sub(*time) <= CONSUMER_RECONNECT_WINDOW);
+        let log_end =
+            recent_promotion.map_or_else(|| self.appended_offset(), |(log_end, _)| log_end);
+        *promotion = Some((log_end, now));
     }
 
-    /// The offset of the queue's first message since this broker took over as master, or a topic
-    /// was deleted. A consumer that has read further than the queue goes has seen messages that are
-    /// lost, but none of those. `None` if that was long ago: then such an offset has another
-    /// reason. May read from disk.
+    /// The offset of the queue's first message since this broker was promoted to master, or since a
+    /// topic was deleted. May read from disk.
+    ///
+    /// A consumer whose offset is past the end of the queue has read messages that are now lost,
+    /// but none from the returned offset on. Returns `None` if the promotion or deletion was long
+    /// ago, because such a consumer offset then has another cause.
     ///
     /// # Errors
     ///
@@ -387,15 +435,18 @@ impl MessageStore {
         &self,
         queue: &ConsumeQueue,
     ) -> Result<Option<i64>, ReadError> {
-        let Some((log_end, when)) = *self.became_master_offset_and_time.lock() else {
+        let Some((log_end, promoted_at)) = *self.became_master_offset_and_time.lock() else {
             return Ok(None);
         };
-        if self.clock.monotonic().saturating_sub(when) > CONSUMER_RECONNECT_WINDOW {
+        if self.clock.monotonic().saturating_sub(promoted_at) > CONSUMER_RECONNECT_WINDOW {
             return Ok(None);
         }
+
         let is_older = |offset| {
             let unit = self.read_unit(queue, offset)?;
-            Ok(unit.is_none_or(|unit| u64::try_from(unit.phy_offset).is_ok_and(|at| at < log_end)))
+            Ok(unit.is_none_or(|unit| {
+                u64::try_from(unit.phy_offset).is_ok_and(|position| position < log_end)
+            }))
         };
         partition(queue.min_offset(), queue.max_offset(), is_older).map(Some)
     }
@@ -444,13 +495,16 @@ impl MessageStore {
         Ok(time.unwrap_or(-1))
     }
 
-    /// In a Raft log, entries without records and a frame's header come first.
+    /// The position of the log's first record. In a Raft log, this skips entries without records,
+    /// and a frame's header.
     fn first_record_position(&self) -> Result<u64, ReadError> {
         let mut position = self.min_phy_offset();
         for _ in 0..MAX_SKIPPED_FRAMES {
             let mut header = Vec::with_capacity(FRAME_HEADER);
-            let is_present = self.read_if_present(position, FRAME_HEADER, &mut header)?;
-            match RaftFrameHeader::parse(&header).filter(|_| is_present) {
+            if !self.read_if_present(position, FRAME_HEADER, &mut header)? {
+                break;
+            }
+            match RaftFrameHeader::parse(&header) {
                 Some(frame) if frame.kind == RaftFrameHeader::RECORDS => {
                     return Ok(position + FRAME_HEADER as u64);
                 }
@@ -475,8 +529,9 @@ impl MessageStore {
         Ok(queue.map_or((0, 0), |queue| (queue.min_offset(), queue.max_offset())))
     }
 
-    /// The offset that the queue's next visible record will have; 0 if the queue is unknown. If it
-    /// may not be loaded yet, decide by [`MessageStore::offset_range`].
+    /// The offset that the queue's next visible record will have; 0 if the queue is unknown or
+    /// cannot be loaded. To base a decision on a queue that may not be loaded yet, use
+    /// [`MessageStore::offset_range`].
     pub fn max_offset(&self, topic: &str, queue_id: i32) -> i64 {
         if queue_id == 0 && self.is_light_queue(topic) {
             return self.light_queue(topic).map_or(0, |info| info.max_offset);
@@ -485,8 +540,9 @@ impl MessageStore {
             .map_or(0, |queue| queue.max_offset())
     }
 
-    /// Offset of the oldest message that a queue still has; 0 for an unknown queue. If it may not
-    /// be loaded yet, decide by [`MessageStore::offset_range`].
+    /// Offset of the oldest message that a queue still has; 0 if the queue is unknown or cannot be
+    /// loaded. To base a decision on a queue that may not be loaded yet, use
+    /// [`MessageStore::offset_range`].
     pub fn min_offset(&self, topic: &str, queue_id: i32) -> i64 {
         if queue_id == 0 && self.is_light_queue(topic) {
             return self.light_queue(topic).map_or(0, |info| info.min_offset);
@@ -511,19 +567,21 @@ impl MessageStore {
         let Some(queue) = self.try_find_queue(topic, queue_id)? else {
             return Ok(Vec::new());
         };
+
         let mut units = Vec::new();
-        let mut next = offset.max(queue.min_offset());
+        let mut next_offset = offset.max(queue.min_offset());
         while units.len() < count {
-            let held = units.len();
-            self.read_units(&queue, next, count - held, &mut units)?;
-            if units.len() == held {
+            let previous_len = units.len();
+            self.read_units(&queue, next_offset, count - previous_len, &mut units)?;
+            if units.len() == previous_len {
                 break;
             }
-            next += (units.len() - held) as i64;
+            next_offset += (units.len() - previous_len) as i64;
         }
+
         Ok(units
             .into_iter()
-            .map(|u| (u.phy_offset, u.size, u.tags_code))
+            .map(|unit| (unit.phy_offset, unit.size, unit.tags_code))
             .collect())
     }
 }

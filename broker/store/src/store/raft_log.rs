@@ -7,13 +7,26 @@
 
 use super::*;
 
+/// Where a frame of this length will start: at the end of the log, or in the next segment if the
+/// current one has no room for the frame and a blank record.
+#[inline]
+fn next_frame_position(state: &CommitLogAppendState, frame_len: u64) -> u64 {
+    let end = state.tail_cache_writer.next_phy_offset;
+    if frame_len + END_FILE_MIN_BLANK <= state.segment_end_phy_offset - end {
+        end
+    } else {
+        state.segment_end_phy_offset
+    }
+}
+
 impl MessageStore {
-    fn table(&self) -> Result<&RaftFramePositionIndex, StoreError> {
+    fn frame_index(&self) -> Result<&RaftFramePositionIndex, StoreError> {
         self.raft_frame_index
             .as_ref()
             .ok_or_else(|| StoreError::Invalid("this log has no frames".to_owned()))
     }
 
+    /// The header of the frame that starts at `position`, if there is one.
     pub(crate) fn header_at(&self, position: u64) -> Result<Option<RaftFrameHeader>, StoreError> {
         let mut header = Vec::with_capacity(FRAME_HEADER);
         self.read_log(position, FRAME_HEADER, &mut header)?;
@@ -32,9 +45,10 @@ impl MessageStore {
         self.log_start().0
     }
 
-    /// Index and term of the entry before the first one, and the position of the first one. Both
-    /// are from the same moment, also while retention deletes a file: another member that begins
-    /// its log there would otherwise wait for entries at positions that do not exist.
+    /// Index and term of the entry before the first one, and the position of the first one.
+    ///
+    /// Both are from the same moment, even while retention deletes a file. Otherwise another member
+    /// that begins its log there would wait for entries at positions that do not exist.
     pub fn log_start(&self) -> (RaftEntryId, u64) {
         self.raft_frame_index
             .as_ref()
@@ -48,7 +62,7 @@ impl MessageStore {
     ///
     /// If the store has no Raft log or a frame header cannot be read.
     pub fn frame(&self, index: u64) -> Result<Option<RaftFrameHeader>, StoreError> {
-        self.table()?.frame(index, |at| self.header_at(at))
+        self.frame_index()?.frame(index, |at| self.header_at(at))
     }
 
     /// Term of an entry in the log, or of the one before the first.
@@ -57,7 +71,7 @@ impl MessageStore {
     ///
     /// If the store has no Raft log or a frame header cannot be read.
     pub fn entry_term(&self, index: u64) -> Result<Option<u64>, StoreError> {
-        self.table()?.term(index, |at| self.header_at(at))
+        self.frame_index()?.term(index, |at| self.header_at(at))
     }
 
     /// End position of an entry. For the entry before the first one, it is the start of the log.
@@ -66,8 +80,8 @@ impl MessageStore {
     ///
     /// If the store has no Raft log or a frame header cannot be read.
     pub fn entry_end(&self, index: u64) -> Result<Option<u64>, StoreError> {
-        let (before, start) = self.log_start();
-        if index == before.index {
+        let (compacted_entry, start) = self.log_start();
+        if index == compacted_entry.index {
             return Ok(Some(start));
         }
         Ok(self.frame(index)?.map(|f| f.end()))
@@ -81,10 +95,11 @@ impl MessageStore {
     pub fn read_frame(&self, frame: &RaftFrameHeader, out: &mut Vec<u8>) -> Result<(), StoreError> {
         if frame.end() > self.appended_offset() {
             return Err(StoreError::Invalid(format!(
-                "entry {} is behind the end of the log",
+                "entry {} is past the end of the log",
                 frame.index
             )));
         }
+
         let start = out.len();
         self.read_log(frame.phy_offset, frame.frame_len as usize, out)?;
         if RaftFrameHeader::parse(&out[start..]) != Some(*frame) {
@@ -114,6 +129,7 @@ impl MessageStore {
                 "messages of earlier leaders are not in their queues yet",
             ));
         }
+
         self.reput_from_offset.store(u64::MAX, Ordering::Release);
         state.leader_term = Some(term);
         Ok(())
@@ -127,7 +143,8 @@ impl MessageStore {
         self.last_entry()
     }
 
-    /// Waits until a frame that was stamped and ends at `end` is completely appended.
+    /// Waits until the frame that ends at `end`, which the [`RaftFrameAppendHook`] has accepted, is
+    /// completely appended.
     pub fn wait_appended(&self, end: u64) {
         if self.appended_offset() < end {
             drop(self.append_state.lock());
@@ -146,9 +163,9 @@ impl MessageStore {
             && self.reput_from_offset.load(Ordering::Acquire) != u64::MAX
     }
 
-    /// Changes to reading messages back from the log, also those that this store appended itself.
-    /// The gate must be closed. Positions and queue offsets of uncommitted entries can be assigned
-    /// again.
+    /// Switches to reading messages back from the log for dispatch, including those that this store
+    /// appended itself. The gate must be closed. Positions and queue offsets of uncommitted entries
+    /// can then be assigned again.
     ///
     /// # Errors
     ///
@@ -157,6 +174,7 @@ impl MessageStore {
         self.drive();
         let mut writer = self.writer.lock();
         let mut state = self.append_state.lock();
+
         if state.leader_term.is_some() {
             return Err(StoreError::Invalid(
                 "the log is open for appends of the leader".to_owned(),
@@ -165,19 +183,22 @@ impl MessageStore {
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             return Ok(());
         }
+
+        // Forget the messages that wait for dispatch, and release their queue offsets.
         let CommitLogWriterState {
             dispatch_batch: batch,
             messages_awaiting_confirm: unconfirmed,
             ..
         } = &mut *writer;
-        let given_up = state
+        let discarded_messages = state
             .messages_to_dispatch
             .drain(..)
             .chain(batch.drain(..))
             .chain(unconfirmed.drain(..));
-        for arrival in given_up {
+        for arrival in discarded_messages {
             self.queues.sync_next_offset(&arrival.queue);
         }
+
         self.reput_from_offset
             .store(self.confirm_offset(), Ordering::Release);
         Ok(())
@@ -185,59 +206,55 @@ impl MessageStore {
 
     /// Sets the function that is called before `append` creates an entry. Must be called before the
     /// gate is opened for the first time.
-    pub fn set_frame_append_hook(&self, stamp: Arc<dyn RaftFrameAppendHook>) {
-        let _ = self.frame_append_hook.set(stamp);
+    pub fn set_frame_append_hook(&self, hook: Arc<dyn RaftFrameAppendHook>) {
+        let _ = self.frame_append_hook.set(hook);
     }
 
-    /// Calls the frame stamp for the next frame. After this the append cannot fail any more.
+    /// Calls the [`RaftFrameAppendHook`] for the next frame, which has `frame_len` bytes. After
+    /// `Ok`, the append cannot fail any more.
     pub(super) fn run_frame_append_hook(
         &self,
-        table: &RaftFramePositionIndex,
+        frame_index: &RaftFramePositionIndex,
         state: &CommitLogAppendState,
         term: u64,
-        total: u64,
+        frame_len: u64,
     ) -> Result<(), PutError> {
-        let Some(stamp) = self.frame_append_hook.get() else {
+        let Some(hook) = self.frame_append_hook.get() else {
             return Ok(());
         };
         let entry = RaftEntryId {
-            index: table.last().index + 1,
+            index: frame_index.last().index + 1,
             term,
         };
-        let end = state.tail_cache_writer.next_phy_offset;
-        let fits = total + END_FILE_MIN_BLANK <= state.segment_end_phy_offset - end;
-        stamp.stamp(
+        hook.stamp(
             entry,
-            if fits {
-                end
-            } else {
-                state.segment_end_phy_offset
-            },
-            total as u32,
+            next_frame_position(state, frame_len),
+            frame_len as u32,
         )
     }
 
     /// Appends a frame. Call it under the append lock, after [`MessageStore::roll`].
     pub(super) fn push_frame(
         &self,
-        table: &RaftFramePositionIndex,
+        frame_index: &RaftFramePositionIndex,
         state: &mut CommitLogAppendState,
         term: u64,
         kind: u32,
         body: &[u8],
     ) -> RaftFrameHeader {
         let frame = RaftFrameHeader {
-            index: table.last().index + 1,
+            index: frame_index.last().index + 1,
             term,
             phy_offset: state.tail_cache_writer.next_phy_offset,
             frame_len: (FRAME_HEADER + body.len()) as u32,
             kind,
             crc: crc32fast::hash(body),
         };
+
         self.tail_cache
             .push(&mut state.tail_cache_writer, &frame.header());
         self.tail_cache.push(&mut state.tail_cache_writer, body);
-        table.push(frame);
+        frame_index.push(frame);
         frame
     }
 
@@ -254,15 +271,17 @@ impl MessageStore {
         body: &[u8],
     ) -> Result<RaftFrameHeader, PutError> {
         self.check_not_poisoned()?;
-        let table = self.table().map_err(|_| PutError::NotLeader)?;
-        let total = self.fits(FRAME_HEADER + body.len())?;
+        let frame_index = self.frame_index().map_err(|_| PutError::NotLeader)?;
+        let frame_len = self.checked_frame_len(FRAME_HEADER + body.len())?;
+
         let mut state = self.append_state.lock();
         self.check_ring_capacity(
             state.tail_cache_writer.next_phy_offset,
-            2 * total + END_FILE_MIN_BLANK,
+            2 * frame_len + END_FILE_MIN_BLANK,
         )?;
-        self.roll(&mut state, total);
-        let frame = self.push_frame(table, &mut state, term, kind, body);
+
+        self.roll(&mut state, frame_len);
+        let frame = self.push_frame(frame_index, &mut state, term, kind, body);
         self.appended_offset
             .store(state.tail_cache_writer.next_phy_offset, Ordering::Release);
         Ok(frame)
@@ -301,38 +320,32 @@ impl MessageStore {
     /// As [`MessageStore::append_entry`], or if the frame does not continue the log.
     pub fn append_received(&self, frame: &RaftFrameHeader, bytes: &[u8]) -> Result<(), PutError> {
         self.check_not_poisoned()?;
-        let table = self.table().map_err(|_| PutError::NotLeader)?;
-        let total = self.fits(bytes.len())?;
+        let frame_index = self.frame_index().map_err(|_| PutError::NotLeader)?;
+        let frame_len = self.checked_frame_len(bytes.len())?;
+
         let mut state = self.append_state.lock();
         let end = state.tail_cache_writer.next_phy_offset;
-        let wrong = PutError::WrongPosition {
+        let wrong_position = PutError::WrongPosition {
             position: frame.phy_offset,
             end,
         };
-        let last = table.last();
-        if !frame.verify(bytes)
-            || frame.index != last.index + 1
-            || frame.term < last.term
-            || state.leader_term.is_some()
-            || self.reput_from_offset.load(Ordering::Acquire) == u64::MAX
-        {
-            return Err(wrong);
+
+        let last_entry = frame_index.last();
+        let continues_log = frame.index == last_entry.index + 1 && frame.term >= last_entry.term;
+        let is_following = state.leader_term.is_none()
+            && self.reput_from_offset.load(Ordering::Acquire) != u64::MAX;
+        if !frame.verify(bytes) || !continues_log || !is_following {
+            return Err(wrong_position);
         }
         // The leader starts a new file under the same condition as we do.
-        let rest = state.segment_end_phy_offset - end;
-        let fits = total + END_FILE_MIN_BLANK <= rest;
-        let place = if fits {
-            end
-        } else {
-            state.segment_end_phy_offset
-        };
-        if frame.phy_offset != place {
-            return Err(wrong);
+        if frame.phy_offset != next_frame_position(&state, frame_len) {
+            return Err(wrong_position);
         }
-        self.check_ring_capacity(end, 2 * total + END_FILE_MIN_BLANK)?;
-        self.roll(&mut state, total);
+
+        self.check_ring_capacity(end, 2 * frame_len + END_FILE_MIN_BLANK)?;
+        self.roll(&mut state, frame_len);
         self.tail_cache.push(&mut state.tail_cache_writer, bytes);
-        table.push(*frame);
+        frame_index.push(*frame);
         self.appended_offset
             .store(state.tail_cache_writer.next_phy_offset, Ordering::Release);
         Ok(())
@@ -349,7 +362,9 @@ impl MessageStore {
         }
     }
 
-    fn fits(&self, len: usize) -> Result<u64, PutError> {
+    /// Returns `len`, or an error if a frame of this length cannot fit into a segment.
+    #[inline]
+    pub(super) fn checked_frame_len(&self, len: usize) -> Result<u64, PutError> {
         let limit = (self.log.segment_size() - END_FILE_MIN_BLANK) as usize;
         if len > limit {
             return Err(PutError::MessageTooLarge { size: len, limit });
@@ -376,24 +391,27 @@ impl MessageStore {
         if frame.phy_offset < self.confirm_offset() {
             return Err(StoreError::Invalid(format!("entry {index} is committed")));
         }
+
         self.follow_log()?;
+
         // Also remove padding after the previous entry. The position of the next frame must depend
         // only on that entry, or the members' logs would differ.
-        let cut = match self.entry_end(index - 1)? {
+        let cut_position = match self.entry_end(index - 1)? {
             Some(end) if end >= self.confirm_offset() => end,
             _ => frame.phy_offset,
         };
-        if !self.truncate_unconfirmed(cut)? {
+        if !self.truncate_unconfirmed(cut_position)? {
             return Ok(());
         }
-        // Sync the cut. Otherwise the removed entries could reappear after a power cut, next to the
-        // new ones.
-        let synced = match self.log.at(cut) {
+
+        // Sync the truncation. Otherwise the removed entries could reappear after a power cut, next
+        // to the new ones.
+        let sync_result = match self.log.at(cut_position) {
             Some(segment) => self.log.sync(&segment),
             None => Ok(()),
         };
         let dir = self.log.dir();
-        synced
+        sync_result
             .and_then(|()| self.log.sync_directory())
             .map_err(|e| {
                 // Linux reports a failed write only once, so the next sync would succeed wrongly.
@@ -402,9 +420,9 @@ impl MessageStore {
             })
     }
 
-    /// Cuts the log at `position`, above which nothing is visible. So queues and index need no
-    /// change. Returns whether files were cut; data that was not written yet is only removed from
-    /// memory.
+    /// Truncates the log at `position`. No record after it is visible, so queues and index need no
+    /// change. Returns whether files were truncated; data that was not written yet is only removed
+    /// from memory.
     fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
@@ -412,49 +430,54 @@ impl MessageStore {
         if let Some(reason) = self.poisoned() {
             return Err(NotWritableReason::Poisoned(reason).into());
         }
-        let on_file = position < self.written_offset();
-        if on_file {
+
+        let affects_files = position < self.written_offset();
+        if affects_files {
             self.flush_state_file.record_truncation(position)?;
             self.previous_run_end_phy_offset
                 .fetch_min(position, Ordering::AcqRel);
             self.preallocated_offset
                 .fetch_min(position, Ordering::Relaxed);
         }
-        self.table()?
-            .truncate_to(position, |at| self.header_at(at))?;
-        for mark in [
+
+        self.frame_index()?
+            .truncate_to(position, |frame_position| self.header_at(frame_position))?;
+
+        for watermark in [
             &self.requested_confirm_offset,
             &self.flushed_offset,
             &self.written_offset,
             &self.appended_offset,
             &self.ongoing_write_end_phy_offset,
         ] {
-            mark.fetch_min(position, Ordering::AcqRel);
+            watermark.fetch_min(position, Ordering::AcqRel);
         }
         self.debug_check();
+
         state.tail_cache_writer = self.tail_cache.truncate(position);
         state.segment_end_phy_offset =
             position - position % self.log.segment_size() + self.log.segment_size();
-        if on_file {
+        if affects_files {
             self.log.truncate(position)?;
         }
-        Ok(on_file)
+        Ok(affects_files)
     }
 
-    /// Replaces the whole log, because the leader no longer has its next entries. The new log
-    /// continues after `entry`, at `position`, which must be the start of a segment. Queues and
-    /// index are emptied.
+    /// Replaces the whole log, because the leader no longer has the entries that this member needs
+    /// next. The new log continues after `entry`, at `position`, which must be the start of a
+    /// segment. Queues and index are emptied.
     ///
     /// # Errors
     ///
     /// If the store has no Raft log or its files cannot be reset.
     pub fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
-        let table = self.table()?;
+        let frame_index = self.frame_index()?;
         self.close_gate();
         self.follow_log()?;
         self.drive();
+
         let _resetting = self.commit_log_reset_lock.lock();
-        table.start_after(entry, position)?;
+        frame_index.start_after(entry, position)?;
         self.truncate_to(self.log.min_offset())?;
         self.start_at(position)?;
         self.reput_from_offset.store(position, Ordering::Release);

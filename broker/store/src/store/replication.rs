@@ -1,4 +1,4 @@
-//! Functions for replication and Raft: cutting the log, starting it at another position, and
+//! Functions for replication and Raft: truncating the log, starting it at another position, and
 //! reading its raw bytes.
 
 use runtime::descriptors::retry_on_shortage;
@@ -6,33 +6,23 @@ use runtime::descriptors::retry_on_shortage;
 use super::*;
 use crate::recovery::ignore_disk_full;
 
-/// How long cutting the log may wait until the bytes before the cut are written.
+/// How long a truncation may wait until the bytes that remain in the log are written.
 const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MessageStore {
-    /// Cuts the log at `position`, which must be the border of a record. Queues and index are cut
-    /// too.
+    /// Truncates the log at `position`, which must be the border of a record. Queues and index are
+    /// truncated too.
     ///
     /// # Errors
     ///
     /// If `position` is invalid, pending writes time out, or the store or a file operation fails.
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         // The remaining bytes must be in the files, because the ring will be emptied.
-        let until = runtime::time::now() + TRUNCATION_TIMEOUT;
-        while self.written_offset() < position.min(self.appended_offset())
-            && self.poisoned().is_none()
-        {
-            self.drive();
-            if runtime::time::now() >= until {
-                return Err(StoreError::Invalid(format!(
-                    "cannot truncate to {position}: the log is written up to {} only",
-                    self.written_offset()
-                )));
-            }
-            runtime::thread::yield_now();
-        }
+        self.write_before_truncation(position)?;
         self.flush_all_written();
-        // A lack of descriptors refuses the cut before it begins. Once it has begun, it waits.
+
+        // A lack of descriptors rejects the truncation before it begins. Once it has begun, it
+        // waits for descriptors.
         if let Err(error) = self.queues.load_all()
             && error.is_descriptor_shortage()
         {
@@ -43,6 +33,7 @@ impl MessageStore {
         let mut checkpoint = self.checkpoint.lock();
         let mut writer = self.writer.lock();
         let mut state = self.append_state.lock();
+
         let end = state.tail_cache_writer.next_phy_offset;
         if position > end || position < self.log.min_offset() {
             return Err(StoreError::Invalid(format!(
@@ -53,25 +44,29 @@ impl MessageStore {
         if let Some(reason) = self.poisoned() {
             return Err(NotWritableReason::Poisoned(reason).into());
         }
-        // If the disk is full, the data stays in memory.
+
+        // Write out queues and index. If the disk is full, the data stays in memory.
         ignore_disk_full(self.queues.write_dirty(self.tail_cache.min_offset()))?;
         if let Some(index) = &self.index {
             ignore_disk_full(index.write())?;
         }
+
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
         state.messages_to_dispatch.clear();
         writer.dispatch_batch.clear();
         writer
             .messages_awaiting_confirm
-            .retain(|a| a.phy_offset < position);
-        // Cut queues and index before the log. After a crash in between, the log is longer than
-        // they are, which recovery repairs.
+            .retain(|message| message.phy_offset < position);
+
+        // Truncate queues and index before the log. After a crash in between, the log is longer
+        // than they are, which recovery repairs.
         remove_queue_table(&self.config)?;
-        let last_phy = match retry_on_shortage(|| self.queues.truncate_to(position)) {
-            Ok(last_phy) => last_phy.unwrap_or(u64::MAX),
+        let last_record = match retry_on_shortage(|| self.queues.truncate_to(position)) {
+            Ok(last_record) => last_record.unwrap_or(u64::MAX),
             Err(error) if error.is_disk_full() => return Err(error),
             Err(error) => {
-                // Only some queues are cut. Watermark listeners must not run under the append lock.
+                // Only some queues are truncated. Watermark listeners must not run under the append
+                // lock.
                 drop(state);
                 self.poison(format!("truncate: {}", error_chain(&error)));
                 return Err(error);
@@ -80,10 +75,47 @@ impl MessageStore {
         if let Some(index) = &self.index {
             index.truncate_to(position)?;
         }
+
+        writer.last_record_phy_offset = last_record;
+        self.truncate_commit_log(&mut state, position)?;
+        // Count again, because a reader that loaded the count during the truncation may also have
+        // read removed records.
+        self.truncation_count.fetch_add(1, Ordering::AcqRel);
+
+        self.reset_saved_offsets(&mut checkpoint, last_record)
+    }
+
+    /// Writes the log up to `position`, or waits while another thread does. Returns early if the
+    /// store has failed.
+    fn write_before_truncation(&self, position: u64) -> Result<(), StoreError> {
+        let deadline = runtime::time::now() + TRUNCATION_TIMEOUT;
+        while self.written_offset() < position.min(self.appended_offset())
+            && self.poisoned().is_none()
+        {
+            self.drive();
+            if runtime::time::now() >= deadline {
+                return Err(StoreError::Invalid(format!(
+                    "cannot truncate to {position}: the log is written up to {} only",
+                    self.written_offset()
+                )));
+            }
+            runtime::thread::yield_now();
+        }
+        Ok(())
+    }
+
+    /// Moves the watermarks back to `position`, and truncates the ring and the log's files there.
+    /// The caller holds the flush lock, the writer lock and the append lock.
+    fn truncate_commit_log(
+        &self,
+        state: &mut CommitLogAppendState,
+        position: u64,
+    ) -> Result<(), StoreError> {
         self.flush_state_file.record_truncation(position)?;
         self.previous_run_end_phy_offset
             .fetch_min(position, Ordering::AcqRel);
-        for mark in [
+
+        for watermark in [
             &self.confirm_offset,
             &self.requested_confirm_offset,
             &self.last_dispatch_limit_phy_offset,
@@ -91,47 +123,53 @@ impl MessageStore {
             &self.written_offset,
             &self.appended_offset,
         ] {
-            mark.fetch_min(position, Ordering::AcqRel);
+            watermark.fetch_min(position, Ordering::AcqRel);
         }
         self.debug_check();
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             self.reput_from_offset.fetch_min(position, Ordering::AcqRel);
         }
-        writer.last_record_phy_offset = last_phy;
+
         if let Some(frames) = &self.raft_frame_index {
-            frames.truncate_to(position, |at| {
+            frames.truncate_to(position, |frame_position| {
                 let mut header = Vec::new();
-                self.read_log(at, FRAME_HEADER, &mut header)?;
+                self.read_log(frame_position, FRAME_HEADER, &mut header)?;
                 Ok(RaftFrameHeader::parse(&header))
             })?;
         }
+
         state.tail_cache_writer = self.tail_cache.reset(position);
         state.segment_end_phy_offset =
             position - position % self.log.segment_size() + self.log.segment_size();
         self.preallocated_offset.store(position, Ordering::Relaxed);
         self.ongoing_write_end_phy_offset
             .store(position, Ordering::Relaxed);
-        self.log.truncate(position)?;
-        // Whoever has read the count during the cut may also have read what was cut off.
-        self.truncation_count.fetch_add(1, Ordering::AcqRel);
-        // Reset the saved offsets, because they may be beyond `position`.
-        checkpoint.recovery_checkpoint.dispatched_phy_offset = self.confirm_offset();
-        checkpoint.recovery_checkpoint.queue_manifest_end_phy_offset = self.confirm_offset();
-        checkpoint.recovery_checkpoint.dispatch_synced_phy_offset = 0;
+        self.log.truncate(position)
+    }
+
+    /// Saves new offsets after a truncation, because the old ones may lie past the end of the log.
+    fn reset_saved_offsets(
+        &self,
+        checkpoint: &mut StoreCheckpointWriterState,
+        last_record_phy_offset: u64,
+    ) -> Result<(), StoreError> {
         checkpoint.dispatch_synced_phy_offset = 0;
-        checkpoint.recovery_checkpoint.last_record_phy_offset = last_phy;
-        checkpoint.recovery_checkpoint.queue_count = self.queues.count_on_disk() as u64;
-        checkpoint.recovery_checkpoint.last_indexed_phy_offset = self
+
+        let offsets = &mut checkpoint.recovery_checkpoint;
+        offsets.dispatched_phy_offset = self.confirm_offset();
+        offsets.queue_manifest_end_phy_offset = self.confirm_offset();
+        offsets.dispatch_synced_phy_offset = 0;
+        offsets.last_record_phy_offset = last_record_phy_offset;
+        offsets.queue_count = self.queues.count_on_disk() as u64;
+        offsets.last_indexed_phy_offset = self
             .index
             .as_ref()
             .and_then(IndexService::last_phy)
             .unwrap_or(u64::MAX);
-        self.update_fingerprints(&mut checkpoint.recovery_checkpoint);
+        offsets.checkpoint.logics_msg_timestamp = 0;
+        self.update_fingerprints(offsets);
+
         let path = self.config.root.join("checkpoint");
-        checkpoint
-            .recovery_checkpoint
-            .checkpoint
-            .logics_msg_timestamp = 0;
         checkpoint
             .files
             .write(&checkpoint.recovery_checkpoint)
@@ -146,11 +184,14 @@ impl MessageStore {
     /// If the log is not empty, `position` is not a valid start, or on an I/O error.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
         let _resetting = self.commit_log_reset_lock.lock();
-        // Queues of a former log end too early. Only those that are loaded get their end corrected.
+        // The queues of a former log end too early. Load them all, because only loaded queues get
+        // their end corrected.
         self.queues.load_all()?;
+
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
         let mut state = self.append_state.lock();
+
         if self.log.last_end() > self.log.min_offset()
             && state.tail_cache_writer.next_phy_offset != self.log.min_offset()
         {
@@ -166,18 +207,21 @@ impl MessageStore {
                 self.log.segment_size()
             )));
         }
+
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
         if position < self.log.min_offset() {
             self.queues.rewind_to(position)?;
         }
+
         self.flush_state_file.begin(position)?;
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
         self.log.clear(position)?;
-        // Without a file, the next start would take the log for missing. If it cannot be created
-        // now, the first write tries again.
+        // Without a file, the next start would treat the log as missing. If the file cannot be
+        // created now, the first write tries again.
         let _ = self.log.ensure(position);
         self.queues.light_queue_index.clear()?;
-        for mark in [
+
+        for watermark in [
             &self.confirm_offset,
             &self.requested_confirm_offset,
             &self.last_dispatch_limit_phy_offset,
@@ -187,13 +231,14 @@ impl MessageStore {
             &self.preallocated_offset,
             &self.ongoing_write_end_phy_offset,
         ] {
-            mark.store(position, Ordering::Release);
+            watermark.store(position, Ordering::Release);
         }
-        // The log was received earlier and then removed.
+        // A replica that dispatches from its log continues at the new start.
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
             self.reput_from_offset.store(position, Ordering::Release);
         }
         self.debug_check();
+
         self.queues.set_obsolete_from(position);
         state.tail_cache_writer = self.tail_cache.reset(position);
         state.segment_end_phy_offset = position + self.log.segment_size();
@@ -220,6 +265,7 @@ impl MessageStore {
                 self.log.min_offset()
             )));
         }
+
         let segment_end = position - position % self.log.segment_size() + self.log.segment_size();
         let len = (written.min(segment_end) - position).min(max as u64) as usize;
         self.read_log(position, len, out)?;
@@ -234,22 +280,23 @@ impl MessageStore {
         out: &mut Vec<u8>,
     ) -> Result<(), StoreError> {
         let start = out.len();
-        if self
+        let is_in_ring = self
             .tail_cache
             .cursor()
             .read(position, position + len as u64, |piece| {
                 out.extend_from_slice(piece)
-            })
-        {
+            });
+        if is_in_ring {
             return Ok(());
         }
+
         out.truncate(start);
         out.resize(start + len, 0);
-        let n = self
+        let read_len = self
             .log
             .read(position, &mut out[start..])
             .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
-        if n < len {
+        if read_len < len {
             out.truncate(start);
             return Err(StoreError::Invalid(format!(
                 "{len} bytes at {position} are not in the log"
@@ -258,7 +305,7 @@ impl MessageStore {
         Ok(())
     }
 
-    /// For a plain log whose group elects its master. From now on `append` needs
+    /// Prepares a plain log for a group that elects its master. From now on `append` needs
     /// [`MessageStore::open_gate`], and only [`MessageStore::advance_confirm`] makes records
     /// visible.
     pub fn require_gate(&self) {
@@ -266,8 +313,8 @@ impl MessageStore {
         self.set_confirm(ConfirmOffsetAdvanceMode::External);
     }
 
-    /// Takes back [`MessageStore::advance_confirm`] for all that is appended from now on. Returns
-    /// the end of the log.
+    /// Keeps earlier calls of [`MessageStore::advance_confirm`] from making records visible that
+    /// are appended from now on. Returns the end of the log.
     pub fn hold_confirm(&self) -> u64 {
         let state = self.append_state.lock();
         let end = state.tail_cache_writer.next_phy_offset;
@@ -295,7 +342,7 @@ impl MessageStore {
         })
     }
 
-    /// A number that grows before and after visible records are cut off.
+    /// A counter that is incremented before and after visible records are truncated.
     pub fn truncation_count(&self) -> u64 {
         self.truncation_count.load(Ordering::Acquire)
     }
@@ -331,9 +378,9 @@ impl MessageStore {
         }
     }
 
-    /// Returns start and end of each record in `from..to`. A record must start at `from`. A blank
-    /// record counts with its first eight bytes, and the next record then starts in the next
-    /// segment. Reads from disk, so it may block.
+    /// Returns start and end of each record in `from..to`. A record must start at `from`. The range
+    /// of a blank record covers only its first eight bytes, and the next record then starts in the
+    /// next segment. Reads from disk, so it may block.
     ///
     /// # Errors
     ///
@@ -341,35 +388,40 @@ impl MessageStore {
     pub fn record_ranges(&self, from: u64, to: u64) -> Result<Vec<(u64, u64)>, StoreError> {
         const BLOCK: usize = 1 << 20;
         let to = to.min(self.written_offset());
-        let size = self.log.segment_size();
-        let mut places = Vec::new();
-        let mut at = from;
+        let segment_size = self.log.segment_size();
+        let mut ranges = Vec::new();
+        let mut position = from;
         let mut block = Vec::new();
-        let mut block_at = from;
-        while at + END_FILE_MIN_BLANK <= to {
-            if at < block_at || at + END_FILE_MIN_BLANK > block_at + block.len() as u64 {
+        let mut block_start = from;
+
+        while position + END_FILE_MIN_BLANK <= to {
+            // Read the next block if the current one lacks the record's size and magic code.
+            if position < block_start
+                || position + END_FILE_MIN_BLANK > block_start + block.len() as u64
+            {
                 block.clear();
-                block_at = at;
-                let segment_end = at - at % size + size;
-                let len = (to.min(segment_end) - at).min(BLOCK as u64) as usize;
-                self.read_log(at, len, &mut block)?;
+                block_start = position;
+                let segment_end = position - position % segment_size + segment_size;
+                let len = (to.min(segment_end) - position).min(BLOCK as u64) as usize;
+                self.read_log(position, len, &mut block)?;
             }
-            let rest = size - at % size;
-            match record::peek(&block[(at - block_at) as usize..]) {
-                CommitLogRecordKindAndSize::Blank { size } if size as u64 == rest => {
-                    places.push((at, at + END_FILE_MIN_BLANK));
-                    at += rest;
+
+            let segment_rest = segment_size - position % segment_size;
+            match record::peek(&block[(position - block_start) as usize..]) {
+                CommitLogRecordKindAndSize::Blank { size } if size as u64 == segment_rest => {
+                    ranges.push((position, position + END_FILE_MIN_BLANK));
+                    position += segment_rest;
                 }
-                CommitLogRecordKindAndSize::Record { size } if size as u64 <= rest => {
-                    if at + size as u64 > to {
+                CommitLogRecordKindAndSize::Record { size } if size as u64 <= segment_rest => {
+                    if position + size as u64 > to {
                         break;
                     }
-                    places.push((at, at + size as u64));
-                    at += size as u64;
+                    ranges.push((position, position + size as u64));
+                    position += size as u64;
                 }
                 _ => break,
             }
         }
-        Ok(places)
+        Ok(ranges)
     }
 }

@@ -13,16 +13,17 @@ use crate::fs::disk::DiskUsage;
 use crate::put::AppendPriorityOnFullDisk;
 use crate::store::MessageStore;
 
-/// No append uses the last bytes of the disk, which are for queues and metadata files. On a small
-/// disk this is 1 %.
+/// No append may use the last bytes of the disk, which are kept for queues and metadata files. On a
+/// small disk, 1 % is kept instead.
 const SPARE_BYTES: u64 = 8 << 20;
 
 fn modified_ms(path: &Path) -> io::Result<i64> {
     let modified = fs::metadata(path)?.modified()?;
-    let since = modified.duration_since(SystemTime::UNIX_EPOCH);
-    Ok(since.map_or(0, |since| {
-        i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
-    }))
+    Ok(modified
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since_epoch| {
+            i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)
+        }))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +33,9 @@ enum SegmentDeletionReason {
 }
 
 impl MessageStore {
-    /// Zeros if the disk cannot be measured. As upstream (`UtilAll.getDiskPartitionSpaceUsedPercent`),
-    /// that is logged, and neither refuses messages nor deletes any.
+    /// The usage of the disk that contains `path`, or zeros if it cannot be measured. As upstream
+    /// (`UtilAll.getDiskPartitionSpaceUsedPercent`), such a failure is logged, and neither rejects
+    /// messages nor deletes any.
     pub(crate) fn disk_usage(&self, path: &Path) -> DiskUsage {
         self.disk.usage(path).unwrap_or_else(|error| {
             self.disk_usage_error_logger.of_disk_usage(path, &error);
@@ -41,6 +43,7 @@ impl MessageStore {
         })
     }
 
+    /// The usage in per cent of the log's disk or of the store's disk, whichever is fuller.
     fn disk_percent(&self) -> f64 {
         let log = self.disk_usage(self.log.dir()).ratio();
         let root = self.disk_usage(&self.config.root).ratio();
@@ -69,22 +72,25 @@ impl MessageStore {
         }
     }
 
+    /// Whether the part of the disk's reserve that this priority may use has room for `bytes`.
     #[cold]
     fn fits_in_reserve(&self, priority: AppendPriorityOnFullDisk, bytes: u64) -> bool {
-        let kept_percent = match priority {
+        let off_limits_percent = match priority {
             AppendPriorityOnFullDisk::Producer => return false,
             AppendPriorityOnFullDisk::FollowUp => {
                 (100.0 - self.dynamic_config.warning_level_percent()) / 2.0
             }
             AppendPriorityOnFullDisk::Essential => 0.0,
         };
+
         let usage = self.disk_usage(self.log.dir());
         let one_percent = usage.total_bytes / 100;
-        let kept = SPARE_BYTES
+        let off_limits_bytes = SPARE_BYTES
             .min(one_percent)
-            .max((one_percent as f64 * kept_percent) as u64);
-        let unwritten = self.appended_offset().saturating_sub(self.written_offset());
-        usage.free_bytes > kept + unwritten + bytes
+            .max((one_percent as f64 * off_limits_percent) as u64);
+
+        let unwritten_bytes = self.appended_offset().saturating_sub(self.written_offset());
+        usage.free_bytes > off_limits_bytes + unwritten_bytes + bytes
             && !self.is_write_postponed.load(Ordering::Acquire)
     }
 
@@ -92,12 +98,12 @@ impl MessageStore {
     pub(crate) fn check_disk(&self) {
         let limit = self.dynamic_config.warning_level_percent();
         let percent = self.disk_percent();
-        let full = percent > limit;
-        if full == self.are_writes_paused.load(Ordering::Acquire) {
+        let is_full = percent > limit;
+        if is_full == self.are_writes_paused.load(Ordering::Acquire) {
             return;
         }
 
-        if full {
+        if is_full {
             let text = format!("{percent:.1} % of the disk is used, the limit is {limit} %");
             tracing::error!(text, "writes are refused");
             self.pause_writes(NotWritableReason::DiskFull(text));
@@ -119,7 +125,8 @@ impl MessageStore {
             .store(true, Ordering::Release);
     }
 
-    /// Whether the guard of [`Self::set_deletion_guard`] lets this part of the log go. May block.
+    /// Whether the guard of [`Self::set_deletion_guard`] allows deleting this part of the log. May
+    /// block.
     pub fn ask_deletion_guard(&self, file: Range<u64>) -> bool {
         match self.segment_deletion_predicate.get() {
             Some(guard) => guard(file),
@@ -127,22 +134,30 @@ impl MessageStore {
         }
     }
 
+    /// Deletes the segments that retention allows, and the parts of queues and index that point
+    /// into them.
     pub(crate) fn retention_round(&self) {
         if self.poisoned().is_some() {
             return;
         }
+
         // Read the clock once, because it can be set at any moment.
         let now = self.clock.now_ms();
-        let step = self
+        let clock_step = self
             .clock_step_detector
             .lock()
             .detect_step(now, self.clock.monotonic());
-        if let Some(step) = step {
-            self.move_file_times(step, now);
+        if let Some(clock_step) = clock_step {
+            self.move_file_times(clock_step, now);
         }
-        let result = self
-            .delete_segments(now)
-            .and_then(|n| if n > 0 { self.expire() } else { Ok(()) });
+
+        let result = self.delete_segments(now).and_then(|deleted_count| {
+            if deleted_count > 0 {
+                self.expire()
+            } else {
+                Ok(())
+            }
+        });
         if let Err(error) = result {
             tracing::error!(
                 error = error_chain(&error),
@@ -160,20 +175,23 @@ impl MessageStore {
             seconds = step / 1000,
             "the clock was set, correcting the files' modification times"
         );
+
         for segment in self.log.all() {
             let Ok(modified) = modified_ms(&segment.path) else {
                 continue;
             };
-            let has_old_time = if step > 0 {
+
+            let predates_step = if step > 0 {
                 modified <= now.saturating_sub(step)
             } else {
                 modified > now
             };
-            if !has_old_time {
+            if !predates_step {
                 continue;
             }
-            let moved = modified.saturating_add(step).max(0).unsigned_abs();
-            let time = SystemTime::UNIX_EPOCH + Duration::from_millis(moved);
+
+            let corrected_ms = modified.saturating_add(step).max(0).unsigned_abs();
+            let time = SystemTime::UNIX_EPOCH + Duration::from_millis(corrected_ms);
             if let Err(error) = segment.file.set_modified(time) {
                 tracing::warn!(path = %segment.path.display(), %error, "could not correct a file's modification time, it may be deleted too early");
             }
@@ -184,59 +202,64 @@ impl MessageStore {
     /// `CleanCommitLogService.deleteExpiredFiles`).
     fn delete_segments(&self, now: i64) -> Result<usize, StoreError> {
         let percent = self.disk_percent();
-        let due = self.dynamic_config.deletes_at(self.clock.local_hour());
-        let full = percent > self.dynamic_config.max_used_percent();
-        let forced = self
+        let is_deletion_hour = self.dynamic_config.deletes_at(self.clock.local_hour());
+        let is_over_limit = percent > self.dynamic_config.max_used_percent();
+        let is_forced = self
             .dynamic_config
             .clean_forcibly_percent()
             .is_some_and(|limit| percent > limit);
-        let asked = self
+        let is_requested = self
             .is_manual_cleanup_requested
             .swap(false, Ordering::AcqRel);
-        if !(due || full || forced || asked) {
+        if !(is_deletion_hour || is_over_limit || is_forced || is_requested) {
             return Ok(0);
         }
-        let mut deleted = 0;
-        while deleted < self.config.delete_file_batch_max {
-            let Some(reason) = self.can_delete_oldest(forced, now)? else {
+
+        let mut deleted_count = 0;
+        while deleted_count < self.config.delete_file_batch_max {
+            let Some(deletion_reason) = self.can_delete_oldest(is_forced, now)? else {
                 break;
             };
-            let first = self.log.min_offset();
-            if !self.ask_deletion_guard(first..first + self.log.segment_size()) {
+            let segment_start = self.log.min_offset();
+            if !self.ask_deletion_guard(segment_start..segment_start + self.log.segment_size()) {
                 break;
             }
-            if deleted > 0 {
+
+            if deleted_count > 0 {
                 // Pause, because deleting a large file keeps the file system busy.
                 runtime::thread::sleep(self.config.delete_commit_log_files_interval);
             }
-            // Queues that lost their entries in a power cut would begin anew below what consumers
-            // have read: so they are on disk first. A disk that is too full for that is no reason
-            // to keep what fills it.
-            if let Err(error) = self.sync_queues_up_to(first + self.log.segment_size()) {
+
+            // Sync the queues first: queues that lost their entries in a power cut would restart
+            // below the offsets that consumers have read. If the sync fails, delete the segment
+            // anyway, because a full disk may be the cause.
+            if let Err(error) = self.sync_queues_up_to(segment_start + self.log.segment_size()) {
                 tracing::warn!(
                     error = error_chain(&error),
                     "the queues could not be synced"
                 );
             }
+
             let _resetting = self.commit_log_reset_lock.lock();
-            if self.log.min_offset() != first || !self.compact_frames()? {
+            if self.log.min_offset() != segment_start || !self.compact_frames()? {
                 break;
             }
             if !self.log.remove_first()? {
                 break;
             }
-            let reason = match reason {
+
+            let reason_text = match deletion_reason {
                 SegmentDeletionReason::Expired => "it has expired",
                 SegmentDeletionReason::Forced => "the disk is nearly full",
             };
             tracing::info!(
-                segment = first,
+                segment = segment_start,
                 percent,
-                "a commit log file was deleted, because {reason}"
+                "a commit log file was deleted, because {reason_text}"
             );
-            deleted += 1;
+            deleted_count += 1;
         }
-        Ok(deleted)
+        Ok(deleted_count)
     }
 
     /// In a Raft log, saves which entries are about to be deleted. Returns false if the segment
@@ -248,33 +271,36 @@ impl MessageStore {
         }
     }
 
-    /// Whether the oldest segment may be deleted. It must be synced, and queues and index must
-    /// include its records.
+    /// Returns why the oldest segment may be deleted, or `None` if it must stay. It must be synced,
+    /// and queues and index must include its records.
     fn can_delete_oldest(
         &self,
-        forced: bool,
+        is_forced: bool,
         now: i64,
     ) -> Result<Option<SegmentDeletionReason>, StoreError> {
-        let Some(first) = self.log.at(self.log.min_offset()) else {
+        let Some(oldest) = self.log.at(self.log.min_offset()) else {
             return Ok(None);
         };
-        if first.end() > self.confirm_offset().min(self.flushed_offset())
-            || first.end() >= self.deletable_below_phy_offset.load(Ordering::Acquire)
+        if oldest.end() > self.confirm_offset().min(self.flushed_offset())
+            || oldest.end() >= self.deletable_below_phy_offset.load(Ordering::Acquire)
         {
             return Ok(None);
         }
-        if forced {
+
+        if is_forced {
             return Ok(Some(SegmentDeletionReason::Forced));
         }
-        if first.is_missing {
+        if oldest.is_missing {
             return Ok(Some(SegmentDeletionReason::Expired));
         }
+
         let modified =
-            modified_ms(&first.path).map_err(|e| StoreError::io("look at", &first.path, e))?;
-        let reserved = self.dynamic_config.reserved_ms();
-        Ok((now.saturating_sub(modified) > reserved).then_some(SegmentDeletionReason::Expired))
+            modified_ms(&oldest.path).map_err(|e| StoreError::io("look at", &oldest.path, e))?;
+        let reserved_ms = self.dynamic_config.reserved_ms();
+        Ok((now.saturating_sub(modified) > reserved_ms).then_some(SegmentDeletionReason::Expired))
     }
 
+    /// Removes from queues and index what points to deleted segments.
     fn expire(&self) -> Result<(), StoreError> {
         let min = self.log.min_offset();
         self.queues.expire(min)?;

@@ -4,14 +4,14 @@
 use super::*;
 use crate::commit_log::lmq::REMOVED;
 
-/// In a Raft log: about how many records are read back from the log in one round.
+/// In a Raft log, one round reads about this many records back from the log at most.
 const MAX_ARRIVALS_PER_ROUND: usize = 16 << 10;
 
 impl MessageStore {
     /// Writes everything that is waiting, adds it to queues and index, and calls the listeners. If
     /// another thread is doing this already, returns at once.
     ///
-    /// If other threads keep appending, the caller would write for them without end, while its own
+    /// If other threads keep appending, the caller would write for them endlessly, while its own
     /// connections wait. So after some rounds a thread of the store takes over.
     pub fn drive(&self) {
         if !self.drive_rounds(MAX_ROUNDS) {
@@ -35,23 +35,32 @@ impl MessageStore {
         self.writer.drive(rounds, has_work, round)
     }
 
+    /// Whether a round of the writer has anything to write or to dispatch.
     pub(super) fn has_work(&self) -> bool {
         if self.has_fatal_error.load(Ordering::Acquire)
             || self.is_write_postponed.load(Ordering::Acquire)
         {
             return false;
         }
+
         let written = self.written_offset.load(Ordering::Acquire);
-        self.appended_offset.load(Ordering::Acquire) > written
-            || (self.is_confirm_set_by_replication.load(Ordering::Acquire)
-                && self
-                    .requested_confirm_offset
-                    .load(Ordering::Acquire)
-                    .min(written)
-                    > self
-                        .confirm_offset
-                        .load(Ordering::Acquire)
-                        .max(self.last_dispatch_limit_phy_offset.load(Ordering::Acquire)))
+        if self.appended_offset.load(Ordering::Acquire) > written {
+            return true;
+        }
+        if !self.is_confirm_set_by_replication.load(Ordering::Acquire) {
+            return false;
+        }
+
+        // Replication may have confirmed written records since the last dispatch.
+        let dispatch_limit = self
+            .requested_confirm_offset
+            .load(Ordering::Acquire)
+            .min(written);
+        let previous_limit = self
+            .confirm_offset
+            .load(Ordering::Acquire)
+            .max(self.last_dispatch_limit_phy_offset.load(Ordering::Acquire));
+        dispatch_limit > previous_limit
     }
 
     /// One round of [`MessageStore::drive`]. Returns false if there was nothing to do.
@@ -59,6 +68,8 @@ impl MessageStore {
         if !self.has_work() {
             return false;
         }
+
+        // Take over everything that was appended so far.
         let written = self.written_offset.load(Ordering::Acquire);
         let (end, timestamp) = {
             let mut state = self.append_state.lock();
@@ -76,6 +87,7 @@ impl MessageStore {
                 state.last_store_timestamp,
             )
         };
+
         if end > written {
             if let Err(error) = self.write(written, end) {
                 self.write_failed(error);
@@ -90,10 +102,12 @@ impl MessageStore {
                 .store(timestamp, Ordering::Release);
             self.written_offset.store(end, Ordering::Release);
         }
+
         if let Err(error) = self.dispatch(writer) {
             self.dispatch_failed(writer, &error);
             return false;
         }
+
         self.debug_check();
         self.wake_background(end);
         self.notify_watermarks();
@@ -105,20 +119,25 @@ impl MessageStore {
         while from < to {
             let segment = self.log.ensure(from)?;
             let end = to.min(segment.end());
+
+            // Announce the range before looking at the zero fill's (see "Zero fill" in the parent
+            // module).
             self.ongoing_write_end_phy_offset
                 .store(end, Ordering::Relaxed);
             fence(Ordering::SeqCst);
             let _zeroing = (self.zero_fill_start_phy_offset.load(Ordering::Relaxed) < end)
                 .then(|| self.zero_fill_lock.lock());
+
             let chunks = self.tail_cache.cursor().chunks(from, end);
             while from < end {
                 let mut slices: SmallVec<[IoSlice<'_>; 8]> = SmallVec::new();
-                let mut at = from;
+                let mut position = from;
                 for chunk in chunks.iter().filter(|c| c.end() > from).take(MAX_SLICES) {
-                    let piece = chunk.slice(at, end);
-                    at += piece.len() as u64;
+                    let piece = chunk.slice(position, end);
+                    position += piece.len() as u64;
                     slices.push(IoSlice::new(piece));
                 }
+
                 match self
                     .disk
                     .write_at(&segment.file, &slices, from - segment.base_offset)
@@ -130,7 +149,7 @@ impl MessageStore {
                             io::ErrorKind::WriteZero.into(),
                         ));
                     }
-                    Ok(n) => from += n as u64,
+                    Ok(written_len) => from += written_len as u64,
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                     Err(e) => return Err(StoreError::io("write", &segment.path, e)),
                 }
@@ -139,12 +158,14 @@ impl MessageStore {
         Ok(())
     }
 
-    /// If a replica cannot load a queue for lack of descriptors, it reads the same records from its
-    /// log again later. After any other error the store fails permanently.
+    /// Handles an error of a dispatch. If a replica cannot load a queue for lack of descriptors, it
+    /// reads the same records from its log again later. After any other error the store fails
+    /// permanently.
     #[cold]
     fn dispatch_failed(&self, writer: &mut CommitLogWriterState, error: &StoreError) {
         if error.is_descriptor_shortage() && self.is_dispatching_from_log() {
-            // None of them is in a queue yet, because all queues are loaded before the first push.
+            // No record of the batch is in a queue yet, because all queues are loaded before the
+            // first push.
             writer.dispatch_batch.clear();
             self.relieve_descriptor_shortage(error);
             self.is_write_postponed.store(true, Ordering::Release);
@@ -153,8 +174,8 @@ impl MessageStore {
         }
     }
 
-    /// Repeats a dispatch that [`Self::dispatch_failed`] has postponed. A round would not, if there
-    /// is nothing new to write.
+    /// Retries a dispatch that [`Self::dispatch_failed`] has postponed. An ordinary round would not
+    /// retry it if there is nothing new to write.
     pub(super) fn resume_dispatch(&self) {
         let mut writer = self.writer.lock();
         if !self.is_dispatching_from_log() || self.has_fatal_error.load(Ordering::Acquire) {
@@ -170,8 +191,8 @@ impl MessageStore {
         self.reput_from_offset.load(Ordering::Acquire) != u64::MAX
     }
 
-    /// If the disk is full or descriptors are lacking, the bytes stay in the ring and are written
-    /// later. After any other error the store fails permanently.
+    /// Handles an error of a write. If the disk is full or descriptors are lacking, the bytes stay
+    /// in the ring and are written later. After any other error the store fails permanently.
     pub(super) fn write_failed(&self, error: StoreError) {
         if error.is_descriptor_shortage() {
             self.relieve_descriptor_shortage(&error);
@@ -180,6 +201,7 @@ impl MessageStore {
             self.notify_watermarks();
             return;
         }
+
         if error.is_disk_full() {
             self.pause_writes(NotWritableReason::DiskFull(error_chain(&error)));
             if !self.is_write_postponed.swap(true, Ordering::AcqRel) {
@@ -191,65 +213,113 @@ impl MessageStore {
             self.notify_watermarks();
             return;
         }
+
         self.poison(error_chain(&error));
     }
 
+    /// Adds the records that may become visible to queues and index, raises the confirm offset, and
+    /// calls the arrival listeners.
     pub(super) fn dispatch(&self, writer: &mut CommitLogWriterState) -> Result<(), StoreError> {
         let written = self.written_offset.load(Ordering::Acquire);
-        let external = self.is_confirm_set_by_replication.load(Ordering::Acquire);
-        let limit = if external {
+        let is_confirm_external = self.is_confirm_set_by_replication.load(Ordering::Acquire);
+        let requested_limit = if is_confirm_external {
             self.requested_confirm_offset
                 .load(Ordering::Acquire)
                 .min(written)
         } else {
             written
         };
-        let limit = limit.max(self.confirm_offset.load(Ordering::Acquire));
-        let mut confirm = limit;
-        let scan_from = self.reput_from_offset.load(Ordering::Acquire);
-        let from_log = scan_from != u64::MAX;
-        if from_log {
-            confirm = self.arrivals_from_log(scan_from, limit, &mut writer.dispatch_batch)?;
-            self.reput_from_offset.store(confirm, Ordering::Release);
-        } else if external || !writer.messages_awaiting_confirm.is_empty() {
-            writer
-                .messages_awaiting_confirm
-                .extend(writer.dispatch_batch.drain(..));
-            while let Some(next) = writer
-                .messages_awaiting_confirm
-                .front()
-                .filter(|a| a.phy_offset + u64::from(a.size) <= limit)
-            {
-                writer.dispatch_batch.push(next.clone());
-                writer.messages_awaiting_confirm.pop_front();
-            }
-            if let (None, Some(next)) = (
-                &self.raft_frame_index,
-                writer.messages_awaiting_confirm.front(),
-            ) {
-                // The limit may lie inside that record, or inside the padding before it.
-                let last_end = writer
-                    .dispatch_batch
-                    .last()
-                    .map(|a| a.phy_offset + u64::from(a.size));
-                confirm = if next.phy_offset <= limit {
-                    next.phy_offset
-                } else {
-                    last_end.unwrap_or(self.confirm_offset.load(Ordering::Acquire))
-                };
-            }
-        }
+        let limit = requested_limit.max(self.confirm_offset.load(Ordering::Acquire));
+
+        // Leave exactly the records up to `limit` in the batch.
+        let reput_from = self.reput_from_offset.load(Ordering::Acquire);
+        let is_from_log = reput_from != u64::MAX;
+        let confirm = if is_from_log {
+            let end = self.arrivals_from_log(reput_from, limit, &mut writer.dispatch_batch)?;
+            self.reput_from_offset.store(end, Ordering::Release);
+            end
+        } else if is_confirm_external || !writer.messages_awaiting_confirm.is_empty() {
+            self.select_confirmed(writer, limit)
+        } else {
+            limit
+        };
         if self.raft_frame_index.is_none() {
             self.last_dispatch_limit_phy_offset
                 .store(limit, Ordering::Release);
         }
-        let mut hidden = false;
-        for arrival in &writer.dispatch_batch {
+
+        let has_hidden_records =
+            self.push_to_queues(&writer.dispatch_batch, confirm, is_from_log)?;
+        if let Some(last) = writer.dispatch_batch.last() {
+            if is_from_log {
+                let mut state = self.append_state.lock();
+                state.last_store_timestamp = state.last_store_timestamp.max(last.store_timestamp);
+            }
+            writer.last_record_phy_offset = last.phy_offset;
+        }
+        self.submit_to_index(&writer.dispatch_batch);
+
+        // The records become visible before the listeners hear of them.
+        self.confirm_offset.store(confirm, Ordering::Release);
+        if has_hidden_records {
+            writer
+                .dispatch_batch
+                .retain(|message| message.in_consume_queue);
+        }
+        if !writer.dispatch_batch.is_empty() {
+            for listener in self.arrival_listeners.read().iter() {
+                listener(&writer.dispatch_batch);
+            }
+            writer.dispatch_batch.clear();
+        }
+        Ok(())
+    }
+
+    /// Fills the batch with the records that end at or below `limit`; the others keep waiting for
+    /// their confirmation. Returns the new confirm offset.
+    #[inline]
+    fn select_confirmed(&self, writer: &mut CommitLogWriterState, limit: u64) -> u64 {
+        let end_of = |message: &DispatchedMessage| message.phy_offset + u64::from(message.size);
+        let waiting = &mut writer.messages_awaiting_confirm;
+        let batch = &mut writer.dispatch_batch;
+
+        waiting.extend(batch.drain(..));
+        while let Some(next) = waiting.front()
+            && end_of(next) <= limit
+        {
+            batch.push(next.clone());
+            waiting.pop_front();
+        }
+
+        // In a plain log, the limit may lie inside the next record, or inside the padding before
+        // it.
+        if self.raft_frame_index.is_some() {
+            return limit;
+        }
+        match waiting.front() {
+            None => limit,
+            Some(next) if next.phy_offset <= limit => next.phy_offset,
+            Some(_) => batch.last().map_or(self.confirm_offset(), end_of),
+        }
+    }
+
+    /// Adds the records of a batch, which lie below `confirm`, to their queues. Returns whether the
+    /// batch has records that consumers and listeners must not see.
+    #[inline]
+    fn push_to_queues(
+        &self,
+        batch: &[DispatchedMessage],
+        confirm: u64,
+        is_from_log: bool,
+    ) -> Result<bool, StoreError> {
+        let mut has_hidden_records = false;
+        for arrival in batch {
             debug_assert!(
                 arrival.phy_offset < confirm,
                 "queues get only confirmed records"
             );
-            hidden |= !arrival.in_consume_queue;
+            has_hidden_records |= !arrival.in_consume_queue;
+
             let queue = &arrival.queue;
             let offset = arrival.queue_offset;
             let unit = recovery::unit(arrival);
@@ -261,39 +331,28 @@ impl MessageStore {
             } else {
                 continue;
             }
-            if from_log {
+
+            // A replicated record did not take its offset from this queue's counter.
+            if is_from_log {
                 self.queues.sync_next_offset(queue);
             }
         }
-        if let Some(last) = writer.dispatch_batch.last().filter(|_| from_log) {
-            let mut state = self.append_state.lock();
-            state.last_store_timestamp = state.last_store_timestamp.max(last.store_timestamp);
-        }
-        if let Some(last) = writer.dispatch_batch.last() {
-            writer.last_record_phy_offset = last.phy_offset;
-        }
+        Ok(has_hidden_records)
+    }
+
+    /// Hands the keys of a batch to the index, and wakes the dispatch thread if many are pending.
+    #[inline]
+    fn submit_to_index(&self, batch: &[DispatchedMessage]) {
         if let Some(index) = &self.index
-            && writer
-                .dispatch_batch
+            && batch
                 .iter()
-                .any(|a| !a.index_key_hashes.is_empty())
+                .any(|message| !message.index_key_hashes.is_empty())
         {
-            let pending = index.submit(writer.dispatch_batch.iter().flat_map(recovery::requests));
+            let pending = index.submit(batch.iter().flat_map(recovery::requests));
             if pending >= INDEX_WAKE {
                 self.signals.dispatch.raise();
             }
         }
-        self.confirm_offset.store(confirm, Ordering::Release);
-        if hidden {
-            writer.dispatch_batch.retain(|a| a.in_consume_queue);
-        }
-        if !writer.dispatch_batch.is_empty() {
-            for listener in self.arrival_listeners.read().iter() {
-                listener(&writer.dispatch_batch);
-            }
-            writer.dispatch_batch.clear();
-        }
-        Ok(())
     }
 
     /// Reads complete records of `from..limit` back from the log. Returns the end of the last one.
@@ -305,15 +364,18 @@ impl MessageStore {
     ) -> Result<u64, StoreError> {
         let mut position = from;
         let mut bytes = Vec::new();
+
         while position + END_FILE_MIN_BLANK <= limit {
             bytes.clear();
             self.read_log(position, 8, &mut bytes)?;
-            let rest = self.log.segment_size() - position % self.log.segment_size();
+            let segment_rest = self.log.segment_size() - position % self.log.segment_size();
+
+            // In a Raft log, step into a complete frame with records, and over any other frame.
             if begins_frame(&bytes) && position + FRAME_HEADER as u64 <= limit {
                 bytes.clear();
                 self.read_log(position, FRAME_HEADER, &mut bytes)?;
                 let frame = RaftFrameHeader::parse(&bytes)
-                    .filter(|f| f.phy_offset == position && u64::from(f.frame_len) <= rest)
+                    .filter(|f| f.phy_offset == position && u64::from(f.frame_len) <= segment_rest)
                     .ok_or_else(|| StoreError::Damaged(format!("no entry starts at {position}")))?;
                 if frame.end() > limit || out.len() >= MAX_ARRIVALS_PER_ROUND {
                     break;
@@ -324,55 +386,63 @@ impl MessageStore {
                 };
                 continue;
             }
+
             match record::peek(&bytes) {
-                CommitLogRecordKindAndSize::Blank { size } if size as u64 == rest => {
+                CommitLogRecordKindAndSize::Blank { size } if size as u64 == segment_rest => {
                     // The padding may not have arrived completely yet.
-                    if position + rest > limit {
+                    if position + segment_rest > limit {
                         break;
                     }
-                    position += rest;
+                    position += segment_rest;
                 }
-                CommitLogRecordKindAndSize::Record { size } if size as u64 <= rest => {
+                CommitLogRecordKindAndSize::Record { size } if size as u64 <= segment_rest => {
                     if position + size as u64 > limit {
                         break;
                     }
                     bytes.clear();
                     self.read_log(position, size, &mut bytes)?;
-                    let Some(record) =
-                        StoredRecord::parse(&bytes, true).filter(|r| r.phy_offset == position)
-                    else {
-                        return Err(StoreError::Damaged(format!(
-                            "the bytes received at {position} are not a valid record"
-                        )));
-                    };
-                    if let Some(own) = recovery::arrival(&self.queues, &record, &self.config)? {
-                        let light = recovery::light_arrivals(&self.queues, &record, &own);
-                        out.push(own);
-                        out.extend(light);
-                    }
+                    self.add_arrivals(&bytes, position, out)?;
                     position += size as u64;
                 }
-                _ => {
-                    return Err(StoreError::Damaged(format!(
-                        "the bytes received at {position} are not a valid record"
-                    )));
-                }
+                _ => return Err(invalid_record_error(position)),
             }
         }
         Ok(position)
     }
 
+    /// Parses the record that was read at `position`, and adds its entries for queues and index to
+    /// `out`.
+    #[inline]
+    fn add_arrivals(
+        &self,
+        bytes: &[u8],
+        position: u64,
+        out: &mut Vec<DispatchedMessage>,
+    ) -> Result<(), StoreError> {
+        let record = StoredRecord::parse(bytes, true)
+            .filter(|record| record.phy_offset == position)
+            .ok_or_else(|| invalid_record_error(position))?;
+        if let Some(arrival) = recovery::arrival(&self.queues, &record, &self.config)? {
+            let light_arrivals = recovery::light_arrivals(&self.queues, &record, &arrival);
+            out.push(arrival);
+            out.extend(light_arrivals);
+        }
+        Ok(())
+    }
+
+    /// Wakes the background threads that have work now that the log is written up to `end`.
     pub(super) fn wake_background(&self, end: u64) {
         let flushed = self.flushed_offset.load(Ordering::Relaxed);
-        let wanted = match self.config.flush {
+        let needs_flush = match self.config.flush {
             FlushDiskType::SyncFlush => end > flushed,
             FlushDiskType::AsyncFlush => {
                 end.saturating_sub(flushed) >= self.config.early_flush_threshold_bytes
             }
         };
-        if wanted {
+        if needs_flush {
             self.flush_requested.request(&self.signals.flush);
         }
+
         if self.queues.unwritten_units() >= UNITS_WAKE {
             self.signals.dispatch.raise();
         }
@@ -380,4 +450,11 @@ impl MessageStore {
             self.signals.preallocate.raise();
         }
     }
+}
+
+#[cold]
+fn invalid_record_error(position: u64) -> StoreError {
+    StoreError::Damaged(format!(
+        "the bytes received at {position} are not a valid record"
+    ))
 }

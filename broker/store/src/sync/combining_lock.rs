@@ -1,8 +1,9 @@
-//! Lets one thread at a time do the work of all. While there is work, some thread always does it.
+//! A lock whose holder does the work of all threads. While there is work, some thread always does
+//! it.
 
 use crate::sync::{Mutex, MutexGuard, Ordering, fence};
 
-/// The state that the working thread uses. Its lock is the right to work.
+/// Protects the state that the working thread uses. Holding the lock is the right to work.
 pub(crate) struct CombiningLock<T>(Mutex<T>);
 
 impl<T> CombiningLock<T> {
@@ -10,8 +11,8 @@ impl<T> CombiningLock<T> {
         Self(Mutex::new(state))
     }
 
-    /// Stops others from working. They do not wait but leave their work, so call
-    /// [`CombiningLock::drive`] after releasing the lock.
+    /// Stops other threads from working. They do not wait for the lock but leave their work undone,
+    /// so call [`CombiningLock::drive`] after releasing it.
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock()
     }
@@ -32,10 +33,12 @@ impl<T> CombiningLock<T> {
             let Some(mut state) = self.0.try_lock() else {
                 return true;
             };
+
             while rounds > 0 && round(&mut state) {
                 rounds -= 1;
             }
             drop(state);
+
             fence(Ordering::SeqCst);
             if !has_work() {
                 return true;

@@ -55,8 +55,8 @@ impl CoalescingWakeupFlag {
 
     /// Whether there was a request since the last call.
     pub(crate) fn take(&self) -> bool {
-        let wanted = self.0.swap(false, Ordering::AcqRel);
+        let was_requested = self.0.swap(false, Ordering::AcqRel);
         fence(Ordering::SeqCst);
-        wanted
+        was_requested
     }
 }

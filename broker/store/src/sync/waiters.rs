@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use crate::sync::Mutex;
 
-/// Sorted by position.
+/// Items that each wait for a position in the log, sorted by that position.
 pub struct CommitLogOffsetWaiters<T>(Mutex<VecDeque<(u64, T)>>);
 
 impl<T> Default for CommitLogOffsetWaiters<T> {
@@ -18,46 +18,47 @@ impl<T> Default for CommitLogOffsetWaiters<T> {
 }
 
 impl<T> CommitLogOffsetWaiters<T> {
-    /// Keeps `item` until position `end` is reached. If `reached`, which reads the watermark,
-    /// returns at least `end` already, the item is returned immediately.
-    pub fn wait(&self, end: u64, item: T, reached: impl Fn() -> u64) -> Option<T> {
+    /// Keeps `item` until the watermark reaches `end`. If `read_watermark` shows that it already
+    /// has, the item is returned immediately instead.
+    pub fn wait(&self, end: u64, item: T, read_watermark: impl Fn() -> u64) -> Option<T> {
         let mut queue = self.0.lock();
-        if reached() >= end {
+        if read_watermark() >= end {
             return Some(item);
         }
+
         // New items nearly always go to the end.
-        let at = queue
+        let index = queue
             .iter()
             .rposition(|(other, _)| *other <= end)
-            .map_or(0, |at| at + 1);
-        queue.insert(at, (end, item));
+            .map_or(0, |index| index + 1);
+        queue.insert(index, (end, item));
         None
     }
 
-    /// Removes and returns all items whose position is reached.
-    pub fn release(&self, reached: u64) -> Vec<T> {
+    /// Removes and returns all items whose position is at or below `watermark`.
+    pub fn release(&self, watermark: u64) -> Vec<T> {
         let mut queue = self.0.lock();
-        let count = queue.partition_point(|(end, _)| *end <= reached);
+        let count = queue.partition_point(|(end, _)| *end <= watermark);
         queue.drain(..count).map(|(_, item)| item).collect()
     }
 
-    /// Removes and returns the items for which `chosen` returns true. It gets their position and
-    /// the item.
-    pub fn take(&self, chosen: impl Fn(u64, &T) -> bool) -> Vec<T> {
+    /// Removes and returns the items for which `predicate`, given the position and the item,
+    /// returns true.
+    pub fn take(&self, predicate: impl Fn(u64, &T) -> bool) -> Vec<T> {
         let mut queue = self.0.lock();
-        let mut taken = Vec::new();
-        if queue.iter().any(|(end, item)| chosen(*end, item)) {
-            let mut kept = VecDeque::with_capacity(queue.len());
+        let mut removed_items = Vec::new();
+        if queue.iter().any(|(end, item)| predicate(*end, item)) {
+            let mut remaining_items = VecDeque::with_capacity(queue.len());
             for (end, item) in queue.drain(..) {
-                if chosen(end, &item) {
-                    taken.push(item);
+                if predicate(end, &item) {
+                    removed_items.push(item);
                 } else {
-                    kept.push_back((end, item));
+                    remaining_items.push_back((end, item));
                 }
             }
-            *queue = kept;
+            *queue = remaining_items;
         }
-        taken
+        removed_items
     }
 
     /// Number of waiting items.

@@ -11,7 +11,7 @@ pub struct TimerCheckpoint {
     pub timer_log_flush_pos: i64,
     /// Offset in the queue of the timer topic up to which messages are in the wheel.
     pub timer_queue_offset: i64,
-    /// On a slave: the same offset of its master.
+    /// On a slave, the `timer_queue_offset` of its master.
     pub master_timer_queue_offset: i64,
     /// `stateVersion` of the checkpoint's `DataVersion`.
     pub state_version: i64,
@@ -37,23 +37,24 @@ impl TimerCheckpoint {
             self.version_timestamp,
             self.version_counter,
         ];
-        for (place, field) in bytes.chunks_exact_mut(8).zip(fields) {
-            place.copy_from_slice(&field.to_be_bytes());
+        for (chunk, field) in bytes.chunks_exact_mut(8).zip(fields) {
+            chunk.copy_from_slice(&field.to_be_bytes());
         }
         bytes
     }
 
-    /// Older brokers do not send the last three fields.
+    /// Decodes a checkpoint; `None` if it is too short. The last three fields are optional, because
+    /// older brokers do not send them.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let last = |at| i64_at(bytes, at).unwrap_or(0);
+        let optional_field = |position| i64_at(bytes, position).unwrap_or(0);
         Some(Self {
             last_read_time_ms: i64_at(bytes, 0)?,
             timer_log_flush_pos: i64_at(bytes, 8)?,
             timer_queue_offset: i64_at(bytes, 16)?,
             master_timer_queue_offset: i64_at(bytes, 24)?,
-            state_version: last(32),
-            version_timestamp: last(40),
-            version_counter: last(48),
+            state_version: optional_field(32),
+            version_timestamp: optional_field(40),
+            version_counter: optional_field(48),
         })
     }
 }

@@ -11,10 +11,12 @@ use serde::{Deserialize, Serialize};
 use super::checkpoint::TimerCheckpoint;
 use crate::fs::slot_file::DoubleBufferedFile;
 
-/// So many rollbacks of the clock are remembered whose time the delivery has not passed again.
+/// Maximum number of clock rollbacks that are remembered until the delivery has passed their time
+/// again.
 const MAX_ROLLBACKS: usize = 4;
 
-/// The fields belong together. A broker that continues from here delivers each message once.
+/// How far timer messages are delivered. The fields form one consistent state: a broker that
+/// continues from it delivers each message once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TimerDeliveryProgress {
@@ -35,12 +37,12 @@ pub struct TimerDeliveryProgress {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimerClockRollbackHistory {
     count: u64,
-    /// The newest one comes first. Unused ones are zero.
+    /// The latest rollbacks, newest first. Unused elements are zero.
     latest: [TimerProgressBeforeClockRollback; MAX_ROLLBACKS],
 }
 
 impl TimerClockRollbackHistory {
-    /// Whether a record with this time and position was delivered before one of them.
+    /// Whether a record with this time and position was delivered before one of the rollbacks.
     pub fn is_delivered(&self, due_ms: i64, phy_offset: u64) -> bool {
         self.latest.iter().any(|former| {
             phy_offset < former.log_end && (due_ms, phy_offset) < former.delivered_until
@@ -52,7 +54,7 @@ impl TimerClockRollbackHistory {
     }
 }
 
-/// The former progress, which still holds for the records below `log_end`.
+/// The progress before the clock was set back. It still holds for the records below `log_end`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct TimerProgressBeforeClockRollback {
@@ -61,11 +63,12 @@ struct TimerProgressBeforeClockRollback {
 }
 
 impl TimerDeliveryProgress {
-    /// Bytes of [`Self::encode`].
+    /// Length in bytes of the result of [`Self::encode`].
     pub const LEN: usize = 32 + 24 * MAX_ROLLBACKS;
 
-    /// | read time 8 | delivered below 8 | queue offset 8 | rollbacks 8 |, and for each of the
-    /// latest rollbacks | read time 8 | delivered below 8 | end of the log 8 |
+    /// The stored form, which consists of big-endian 64-bit fields: the read time, the delivered
+    /// position, the queue offset and the number of rollbacks. Each of the latest rollbacks follows
+    /// with its read time, its delivered position and its end of the log.
     pub fn encode(&self) -> Vec<u8> {
         let mut fields = vec![
             self.read_time_ms as u64,
@@ -107,39 +110,46 @@ impl TimerDeliveryProgress {
         (self.read_time_ms, self.delivered_phy_offset)
     }
 
-    /// Whether this is a later state of the same delivery. The furthest time counts first, because
-    /// a peer that has passed it need not know the rollbacks.
+    /// Whether this is a later state of the same delivery. The furthest time ever reached is
+    /// compared first, because a peer that has passed that time need not know the rollbacks.
     pub fn is_after(&self, other: &Self) -> bool {
         let key = |progress: &Self| {
             let current = progress.delivered_until();
             let rollbacks = progress.rollbacks;
-            let former = rollbacks.latest.iter().map(|former| former.delivered_until);
-            (
-                former.fold(current, Ord::max),
-                rollbacks.count,
-                current,
-                progress.queue_offset,
-            )
+            let furthest = rollbacks
+                .latest
+                .iter()
+                .map(|former| former.delivered_until)
+                .fold(current, Ord::max);
+            (furthest, rollbacks.count, current, progress.queue_offset)
         };
         key(self) > key(other)
     }
 
-    /// Goes back to an earlier time. What is delivered lies below `log_end`, and stays delivered.
+    /// Moves the read time back after the clock was set back. The delivered records lie below
+    /// `log_end`, and stay delivered.
     pub fn roll_back_clock(&mut self, read_time_ms: i64, log_end: u64) {
         let newest = TimerProgressBeforeClockRollback {
             delivered_until: self.delivered_until(),
             log_end,
         };
-        let older = self.rollbacks.latest.into_iter();
-        let older = older.filter(|former| former.delivered_until > newest.delivered_until);
-        let mut all = [newest].into_iter().chain(older);
-        self.rollbacks.latest = std::array::from_fn(|_| all.next().unwrap_or_default());
+
+        // An older rollback is still needed only if the delivery has not passed it again.
+        let older_rollbacks = self
+            .rollbacks
+            .latest
+            .into_iter()
+            .filter(|former| former.delivered_until > newest.delivered_until);
+        let mut rollbacks = [newest].into_iter().chain(older_rollbacks);
+        self.rollbacks.latest = std::array::from_fn(|_| rollbacks.next().unwrap_or_default());
         self.rollbacks.count = self.rollbacks.count.saturating_add(1);
-        (self.read_time_ms, self.delivered_phy_offset) = (read_time_ms, 0);
+
+        self.read_time_ms = read_time_ms;
+        self.delivered_phy_offset = 0;
     }
 
-    /// Lets no record count as handled that is appended behind these ends of the timer topic and
-    /// of the log.
+    /// Limits the progress to these ends of the timer topic and of the log, so that no record
+    /// appended after them is treated as handled.
     pub fn truncate(&mut self, queue_end: i64, log_end: u64) {
         self.queue_offset = self.queue_offset.min(queue_end);
         self.delivered_phy_offset = self.delivered_phy_offset.min(log_end);
@@ -149,12 +159,12 @@ impl TimerDeliveryProgress {
     }
 }
 
-/// Each file contains the progress and a copy of `config/timercheck`. If the copy differs from that
-/// file, Apache's broker has used the store since then.
+/// Length of a progress file's content: the progress, and a copy of `config/timercheck`. If the
+/// copy differs from that file, Apache's broker has used the store since then.
 const NEWEST_LEN: usize = TimerDeliveryProgress::LEN + TimerCheckpoint::LEN;
 
-/// The content for the file `newest` of a copy of the store: the progress that is in the file
-/// `synced`, if there is any. Its delivered messages are on disk.
+/// Returns the content for the file `newest` in a copy of the store: the progress in the file
+/// `synced`, if there is any. The messages which that progress reports as delivered are on disk.
 ///
 /// # Errors
 ///
@@ -183,40 +193,43 @@ impl TimerProgressFiles {
         checkpoint: Option<&TimerCheckpoint>,
     ) -> io::Result<(Self, Option<TimerDeliveryProgress>)> {
         std::fs::create_dir_all(dir)?;
-        let path = dir.join("newest");
-        let synced = dir.join("synced");
+        let newest_path = dir.join("newest");
+        let synced_path = dir.join("synced");
+
         let bytes = if power_lost {
-            DoubleBufferedFile::read(&synced).or_else(|e| match e.kind() {
+            DoubleBufferedFile::read(&synced_path).or_else(|e| match e.kind() {
                 io::ErrorKind::InvalidData => Ok(None),
                 _ => Err(e),
             })?
         } else {
-            match std::fs::read(&path) {
+            match std::fs::read(&newest_path) {
                 Ok(bytes) => Some(bytes),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => None,
                 Err(e) => return Err(e),
             }
         };
+
         let upstream_checkpoint =
             checkpoint.map_or([0; TimerCheckpoint::LEN], TimerCheckpoint::encode);
-        let known = bytes
+        let progress = bytes
             .filter(|bytes| {
                 bytes.len() == NEWEST_LEN
                     && bytes[TimerDeliveryProgress::LEN..] == upstream_checkpoint
             })
             .and_then(|bytes| TimerDeliveryProgress::decode(&bytes));
-        let newest = OpenOptions::new()
+
+        let newest_file = OpenOptions::new()
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
-            .open(&path)?;
+            .open(&newest_path)?;
         let files = Self {
-            latest_unsynced_file: newest,
-            synced_file: DoubleBufferedFile::new(synced),
+            latest_unsynced_file: newest_file,
+            synced_file: DoubleBufferedFile::new(synced_path),
             encoded_apache_checkpoint: upstream_checkpoint,
         };
-        Ok((files, known))
+        Ok((files, progress))
     }
 
     fn content(&self, progress: &TimerDeliveryProgress) -> [u8; NEWEST_LEN] {
@@ -247,7 +260,8 @@ impl TimerProgressFiles {
         self.synced_file.save(&content)
     }
 
-    /// Must be called after `config/timercheck` was written.
+    /// Saves and syncs the progress together with a copy of the new `checkpoint`. Call it after
+    /// `config/timercheck` was written.
     ///
     /// # Errors
     ///

@@ -29,13 +29,13 @@ fn hand_over(now_ms: i64) -> TimerHandOver {
 
 #[derive(Clone, Debug)]
 enum TimerOp {
-    /// Minutes from the time that was read to, and how many.
+    /// Adds messages: their due time in minutes from the index's read time, and their number.
     Add(i64, u8),
     /// A message that was added is copied to the end of the log.
     Replace(prop::sample::Index),
     /// Time passes.
     Pass(i64),
-    /// The process is killed, and began to index again so many units before the last one.
+    /// The process is killed, and the restart indexes this many of the latest units again.
     Kill(usize),
 }
 
@@ -52,8 +52,8 @@ fn steps() -> impl Strategy<Value = Vec<TimerOp>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// The index against a set: whatever is added, copied, delivered and killed, each message comes
-    /// once and in order, and is counted once until then.
+    /// Compares the index with a set. After any sequence of additions, copies, deliveries and
+    /// kills, each message is delivered once and in order, and is counted once while it is pending.
     #[test]
     fn each_message_comes_once_when_it_is_due(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
@@ -115,8 +115,8 @@ proptest! {
         }
     }
 
-    /// What is written for upstream is read back whole; what is due beyond its window lies in an
-    /// earlier slot.
+    /// Messages exported to upstream's timer wheel are all read back. A message that is due beyond
+    /// the wheel's window is stored in an earlier slot.
     #[test]
     fn the_files_of_upstream_hold_what_waits(minutes in prop::collection::vec(0..5000_i64, 0..60), is_wheel_stale: bool) {
         let dir = tempfile::tempdir().unwrap();

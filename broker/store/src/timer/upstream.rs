@@ -22,7 +22,7 @@ use crate::commit_log::segment::{file_name, numbered_files};
 use crate::fs::disk::read_full_at;
 use crate::fs::slot_file::replace_file;
 
-/// Twice the seconds of seven days.
+/// Number of slots in the wheel: twice the seconds of seven days.
 const SLOTS: i64 = 604_800 * 2;
 const SLOT: usize = 32;
 const UNIT: usize = 52;
@@ -31,8 +31,8 @@ const UNIT_AND_END: u64 = 68;
 const MAGIC: i32 = 1;
 const MAGIC_ROLL: i32 = 2;
 const MAGIC_DELETE: i32 = 4;
-/// Upstream's values of `timerPrecisionMs`. The time of a slot counts in this unit
-/// (`TimerWheel.putSlot`), and no file says which it is.
+/// Upstream's values of `timerPrecisionMs`. The time of a slot is a multiple of the precision,
+/// stored divided by it (`TimerWheel.putSlot`), and no file records which precision was used.
 const PRECISIONS_MS: [i64; 4] = [100, 200, 500, 1000];
 /// Length of the file `config/timercheck`.
 const CHECKPOINT_FILE: usize = 4096;
@@ -44,8 +44,8 @@ pub struct TimerWheelExportParams {
     pub now_ms: i64,
     /// `timerPrecisionMs`.
     pub precision_ms: i64,
-    /// `timerRollWindowSlot`. Messages that are due later are in an earlier slot; from there
-    /// Apache's broker copies them.
+    /// `timerRollWindowSlot`. A message that is due after this window is put into an earlier slot,
+    /// from where Apache's broker rolls it forward.
     pub roll_window_slots: i64,
     /// `mappedFileSizeTimerLog`. Only used if the store has no timer log yet.
     pub timer_log_file_size: u64,
@@ -57,7 +57,7 @@ pub struct TimerWheelExportParams {
     pub end_phy_offset: u64,
 }
 
-/// The files of one store.
+/// The files of upstream's timer wheel in one store.
 pub struct ApacheTimerWheelFiles {
     root: PathBuf,
 }
@@ -70,15 +70,15 @@ impl ApacheTimerWheelFiles {
         }
     }
 
-    fn wheel(&self) -> PathBuf {
+    fn wheel_path(&self) -> PathBuf {
         self.root.join("timerwheel")
     }
 
-    fn log(&self) -> PathBuf {
+    fn log_dir(&self) -> PathBuf {
         self.root.join("timerlog")
     }
 
-    fn check(&self) -> PathBuf {
+    fn checkpoint_path(&self) -> PathBuf {
         self.root.join("config/timercheck")
     }
 
@@ -88,7 +88,7 @@ impl ApacheTimerWheelFiles {
     ///
     /// If the file exists but cannot be read.
     pub fn checkpoint(&self) -> io::Result<Option<TimerCheckpoint>> {
-        match fs::read(self.check()) {
+        match fs::read(self.checkpoint_path()) {
             Ok(bytes) => Ok(TimerCheckpoint::decode(&bytes)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(e),
@@ -96,7 +96,8 @@ impl ApacheTimerWheelFiles {
     }
 
     /// Returns the messages that Apache's broker has not delivered, and the time before which all
-    /// are delivered. `of_record` reads a record of the timer topic.
+    /// messages are delivered. `read_record` returns the entry for the timer topic's record with a
+    /// given position and size.
     ///
     /// # Errors
     ///
@@ -104,24 +105,26 @@ impl ApacheTimerWheelFiles {
     pub fn read(
         &self,
         read_time_ms: i64,
-        of_record: &dyn Fn(u64, u32) -> Option<TimerIndexEntry>,
+        read_record: &dyn Fn(u64, u32) -> Option<TimerIndexEntry>,
     ) -> io::Result<(Vec<TimerIndexEntry>, i64)> {
         let slots = self.slots()?;
         let precision = precision_of(&slots, read_time_ms);
         let read_time_ms = read_time_ms.div_euclid(precision).saturating_mul(precision);
-        let pending = |time: i64| time.saturating_mul(precision) >= read_time_ms;
+        let is_pending = |time: i64| time.saturating_mul(precision) >= read_time_ms;
+
         let mut units = Vec::new();
-        let mut missing = 0;
+        let mut missing_count = 0;
         // Only the timer log is complete: `TimerMessageStore.shutdown` does not flush the wheel.
         self.for_each_unit(|unit| {
-            if !pending(unit.due_ms.div_euclid(precision)) {
+            if !is_pending(unit.due_ms.div_euclid(precision)) {
                 return;
             }
-            // The message is in an earlier slot, so only the record has its time.
+
+            // A rolled message is in an earlier slot, so only its record has its due time.
             if unit.is_rolled {
-                match of_record(unit.phy_offset, unit.size) {
-                    Some(unit) => units.push(unit),
-                    None => missing += 1,
+                match read_record(unit.phy_offset, unit.size) {
+                    Some(entry) => units.push(entry),
+                    None => missing_count += 1,
                 }
                 return;
             }
@@ -137,9 +140,10 @@ impl ApacheTimerWheelFiles {
                 },
             });
         })?;
-        if missing > 0 {
+
+        if missing_count > 0 {
             tracing::error!(
-                missing,
+                missing = missing_count,
                 "messages that wait in the timer wheel are gone from the log"
             );
         }
@@ -148,51 +152,54 @@ impl ApacheTimerWheelFiles {
 
     /// The times of all slots that are in use.
     fn slots(&self) -> io::Result<Vec<i64>> {
-        let file = match File::open(self.wheel()) {
+        let file = match File::open(self.wheel_path()) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(e) => return Err(e),
         };
+
         // The file is sparse, so empty parts are skipped.
         let length = file.metadata()?.len();
-        let mut at = 0;
+        let mut position = 0;
         let mut slots = Vec::new();
         let mut buffer = vec![0; SLOT * 2048];
-        while at < length {
-            match rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(at)) {
-                Ok(data) => at = data - data % SLOT as u64,
+        while position < length {
+            match rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(position)) {
+                Ok(data_start) => position = data_start - data_start % SLOT as u64,
                 Err(rustix::io::Errno::NXIO) => break,
                 Err(_) => {}
             }
-            let n = read_full_at(&file, &mut buffer, at)?;
-            if n == 0 {
+
+            let read_len = read_full_at(&file, &mut buffer, position)?;
+            if read_len == 0 {
                 break;
             }
-            let times = buffer[..n]
+            let times = buffer[..read_len]
                 .chunks_exact(SLOT)
                 .filter_map(|slot| i64_at(slot, 0));
             slots.extend(times.filter(|time| *time > 0));
-            at += n as u64;
+            position += read_len as u64;
         }
         Ok(slots)
     }
 
-    fn for_each_unit(&self, mut each: impl FnMut(TimerLogUnit)) -> io::Result<()> {
-        for base in numbered_files(&self.log())? {
-            let path = self.log().join(file_name(base));
+    fn for_each_unit(&self, mut visit: impl FnMut(TimerLogUnit)) -> io::Result<()> {
+        for base in numbered_files(&self.log_dir())? {
+            let path = self.log_dir().join(file_name(base));
             let file = File::open(&path)?;
-            let mut at = 0;
+            let mut position = 0;
             let mut buffer = vec![0; UNIT * 16_384];
+
             'file: loop {
-                let n = read_full_at(&file, &mut buffer, at)?;
-                for bytes in buffer[..n].chunks_exact(UNIT) {
+                let read_len = read_full_at(&file, &mut buffer, position)?;
+                for bytes in buffer[..read_len].chunks_exact(UNIT) {
                     match TimerLogUnit::decode(bytes) {
-                        Some(unit) => each(unit),
+                        Some(unit) => visit(unit),
                         None => break 'file,
                     }
-                    at += UNIT as u64;
+                    position += UNIT as u64;
                 }
-                if n < buffer.len() {
+                if read_len < buffer.len() {
                     break;
                 }
             }
@@ -210,52 +217,16 @@ impl ApacheTimerWheelFiles {
         &self,
         index: &TimerIndex,
         progress: &TimerDeliveryProgress,
-        with: &TimerWheelExportParams,
+        params: &TimerWheelExportParams,
     ) -> io::Result<TimerCheckpoint> {
-        let old = numbered_files(&self.log())?;
-        let size = match old.first() {
-            // Apache's broker requires files of equal length.
-            Some(base) => fs::metadata(self.log().join(file_name(*base)))?.len(),
-            None => with.timer_log_file_size,
-        };
-        let precision = with.precision_ms.max(1);
-        // The old files are not needed any more: this broker has its own index.
-        for base in old {
-            fs::remove_file(self.log().join(file_name(base)))?;
-        }
-        fs::create_dir_all(self.log())?;
-        let mut log = TimerLogWriter::new(self.log(), size.max(UNIT_AND_END * 2));
-        let mut slots: BTreeMap<i64, (i64, i64, i32)> = BTreeMap::new();
-        let now = with.now_ms.div_euclid(precision) * precision;
-        index.for_each(progress.read_time_ms, |unit| {
-            let is_delivered = progress.is_delivered(unit.due_ms, unit.phy_offset);
-            if is_delivered || unit.phy_offset >= with.end_phy_offset {
-                return Ok(());
-            }
-            let (slot_ms, is_rolled) = with.slot(unit.due_ms, now);
-            let slot = slots
-                .entry(slot_ms.div_euclid(precision))
-                .or_insert((-1, -1, 0));
-            let is_delete = unit.kind == TimerRecordKind::Delete;
-            let at = log.push(&TimerLogUnit {
-                previous_unit_position: slot.1,
-                is_rolled,
-                is_delete,
-                written_at_ms: now,
-                due_ms: slot_ms,
-                phy_offset: unit.phy_offset,
-                size: unit.size,
-                topic_hash: unit.topic_hash,
-            })?;
-            if slot.0 < 0 {
-                slot.0 = at;
-            }
-            slot.1 = at;
-            slot.2 += if is_delete { -1 } else { 1 };
-            Ok(())
-        })?;
-        if let Some((phy_offset, size)) = with.last_record_phy_offset_and_size {
-            // It is in a past slot, because only its offset is needed.
+        let precision = params.precision_ms.max(1);
+        let now = params.now_ms.div_euclid(precision) * precision;
+
+        let mut log = self.replace_timer_log(params.timer_log_file_size)?;
+        let slots = log.push_waiting_messages(index, progress, params, now)?;
+        if let Some((phy_offset, size)) = params.last_record_phy_offset_and_size {
+            // Apache's broker needs only the position of this unit's record, so the unit goes into
+            // a past slot, where it is never delivered.
             let due_ms = progress.read_time_ms.div_euclid(precision) * precision - precision;
             log.push(&TimerLogUnit {
                 previous_unit_position: -1,
@@ -268,43 +239,66 @@ impl ApacheTimerWheelFiles {
                 topic_hash: 0,
             })?;
         }
-        let flushed = log.finish()?;
+        let log_end = log.finish()?;
         self.write_wheel(&slots)?;
-        let before = self.checkpoint()?.unwrap_or_default();
-        // No message is due before the first slot, so Apache's broker need not check the slots
-        // before.
-        let first = slots.keys().next().map_or(now, |time| time * precision);
+
+        // No message is due before the first slot, so Apache's broker need not check earlier slots.
+        let first_slot_ms = slots.keys().next().map_or(now, |time| time * precision);
+        let previous_checkpoint = self.checkpoint()?.unwrap_or_default();
         let checkpoint = TimerCheckpoint {
-            last_read_time_ms: progress.read_time_ms.max(first.min(now)),
-            timer_log_flush_pos: flushed,
+            last_read_time_ms: progress.read_time_ms.max(first_slot_ms.min(now)),
+            timer_log_flush_pos: log_end,
             timer_queue_offset: progress.queue_offset,
             master_timer_queue_offset: progress.queue_offset,
-            state_version: before.state_version,
-            version_timestamp: with.now_ms,
-            version_counter: before.version_counter.wrapping_add(1),
+            state_version: previous_checkpoint.state_version,
+            version_timestamp: params.now_ms,
+            version_counter: previous_checkpoint.version_counter.wrapping_add(1),
         };
+
         let mut bytes = checkpoint.encode().to_vec();
         bytes.resize(CHECKPOINT_FILE, 0);
         fs::create_dir_all(self.root.join("config"))?;
-        replace_file(&self.check(), &bytes)?;
+        replace_file(&self.checkpoint_path(), &bytes)?;
         Ok(checkpoint)
     }
 
-    fn write_wheel(&self, slots: &BTreeMap<i64, (i64, i64, i32)>) -> io::Result<()> {
-        let new = self.root.join("timerwheel.tmp");
-        let file = File::create(&new)?;
-        file.set_len(SLOTS.unsigned_abs() * SLOT as u64)?;
-        for (time, (first, last, count)) in slots {
-            let mut slot = [0; SLOT];
-            slot[..8].copy_from_slice(&time.to_be_bytes());
-            slot[8..16].copy_from_slice(&first.to_be_bytes());
-            slot[16..24].copy_from_slice(&last.to_be_bytes());
-            slot[24..28].copy_from_slice(&count.to_be_bytes());
-            let at = time.rem_euclid(SLOTS).unsigned_abs() * SLOT as u64;
-            file.write_all_at(&slot, at)?;
+    /// Deletes the timer log and returns a writer for a new one. `default_file_size` applies if
+    /// there was no old file.
+    fn replace_timer_log(&self, default_file_size: u64) -> io::Result<TimerLogWriter> {
+        let dir = self.log_dir();
+        let old_bases = numbered_files(&dir)?;
+        let file_size = match old_bases.first() {
+            // Apache's broker requires files of equal length.
+            Some(base) => fs::metadata(dir.join(file_name(*base)))?.len(),
+            None => default_file_size,
+        };
+
+        // The old files are not needed any more: this broker has its own index.
+        for base in old_bases {
+            fs::remove_file(dir.join(file_name(base)))?;
         }
+        fs::create_dir_all(&dir)?;
+        Ok(TimerLogWriter::new(dir, file_size.max(UNIT_AND_END * 2)))
+    }
+
+    /// Replaces the file `timerwheel`. The keys of `slots` are times divided by the precision.
+    fn write_wheel(&self, slots: &BTreeMap<i64, WheelSlot>) -> io::Result<()> {
+        let temp_path = self.root.join("timerwheel.tmp");
+        let file = File::create(&temp_path)?;
+        file.set_len(SLOTS.unsigned_abs() * SLOT as u64)?;
+
+        for (time, slot) in slots {
+            let mut bytes = [0; SLOT];
+            bytes[..8].copy_from_slice(&time.to_be_bytes());
+            bytes[8..16].copy_from_slice(&slot.first_unit_position.to_be_bytes());
+            bytes[16..24].copy_from_slice(&slot.last_unit_position.to_be_bytes());
+            bytes[24..28].copy_from_slice(&slot.message_count.to_be_bytes());
+            let position = time.rem_euclid(SLOTS).unsigned_abs() * SLOT as u64;
+            file.write_all_at(&bytes, position)?;
+        }
+
         file.sync_all()?;
-        fs::rename(&new, self.wheel())
+        fs::rename(&temp_path, self.wheel_path())
     }
 }
 
@@ -313,20 +307,21 @@ impl TimerWheelExportParams {
     /// (upstream `TimerMessageStore.doEnqueue`).
     fn slot(&self, due_ms: i64, now: i64) -> (i64, bool) {
         let window = self.roll_window_slots * self.precision_ms;
-        let beyond = due_ms - now - window;
-        match () {
-            () if beyond < 0 => (due_ms, false),
-            () if beyond < self.roll_window_slots / 3 * self.precision_ms => {
-                let half = self.roll_window_slots / 2 * self.precision_ms;
-                (now + half, true)
-            }
-            () => (now + window, true),
+        let time_past_window = due_ms - now - window;
+        if time_past_window < 0 {
+            (due_ms, false)
+        } else if time_past_window < self.roll_window_slots / 3 * self.precision_ms {
+            let half_window = self.roll_window_slots / 2 * self.precision_ms;
+            (now + half_window, true)
+        } else {
+            (now + window, true)
         }
     }
 }
 
-/// The slots are at most some days ahead of the read time, so the unit with the nearest result is
-/// the right one.
+/// Infers the precision with which the slots' times were written. The slots are at most some days
+/// ahead of the read time, so the right precision is the one that puts the newest slot closest to
+/// it.
 fn precision_of(slots: &[i64], read_time_ms: i64) -> i64 {
     let newest = slots.iter().copied().max().unwrap_or(0);
     PRECISIONS_MS
@@ -335,6 +330,17 @@ fn precision_of(slots: &[i64], read_time_ms: i64) -> i64 {
         .unwrap_or(1000)
 }
 
+/// A slot of the wheel: a linked list of units in the timer log.
+struct WheelSlot {
+    /// Position of the slot's first unit in the timer log, or -1.
+    first_unit_position: i64,
+    /// Position of the slot's last unit in the timer log, or -1.
+    last_unit_position: i64,
+    /// Number of messages minus the number of recalls.
+    message_count: i32,
+}
+
+/// A unit of upstream's timer log.
 #[derive(Clone, Copy)]
 struct TimerLogUnit {
     previous_unit_position: i64,
@@ -359,6 +365,7 @@ impl TimerLogUnit {
             magic |= MAGIC_DELETE;
         }
         let delay = (self.due_ms - self.written_at_ms) as i32;
+
         bytes[..4].copy_from_slice(&(UNIT as i32).to_be_bytes());
         bytes[4..12].copy_from_slice(&self.previous_unit_position.to_be_bytes());
         bytes[12..16].copy_from_slice(&magic.to_be_bytes());
@@ -370,7 +377,7 @@ impl TimerLogUnit {
         bytes
     }
 
-    /// None at the end of a file.
+    /// Returns `None` at the end of a file's units.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let magic = i32_at(bytes, 12)?;
         let is_unit = i32_at(bytes, 0)? == UNIT as i32
@@ -407,8 +414,58 @@ impl TimerLogWriter {
         }
     }
 
-    /// Returns the position of the unit.
+    /// Writes a unit for each message of the index that is not delivered yet. Returns the slots by
+    /// their time divided by the precision. `now` is the start of the current slot.
+    fn push_waiting_messages(
+        &mut self,
+        index: &TimerIndex,
+        progress: &TimerDeliveryProgress,
+        params: &TimerWheelExportParams,
+        now: i64,
+    ) -> io::Result<BTreeMap<i64, WheelSlot>> {
+        let precision = params.precision_ms.max(1);
+        let mut slots: BTreeMap<i64, WheelSlot> = BTreeMap::new();
+
+        index.for_each(progress.read_time_ms, |entry| {
+            let is_delivered = progress.is_delivered(entry.due_ms, entry.phy_offset);
+            if is_delivered || entry.phy_offset >= params.end_phy_offset {
+                return Ok(());
+            }
+
+            let (slot_ms, is_rolled) = params.slot(entry.due_ms, now);
+            let slot = slots
+                .entry(slot_ms.div_euclid(precision))
+                .or_insert(WheelSlot {
+                    first_unit_position: -1,
+                    last_unit_position: -1,
+                    message_count: 0,
+                });
+
+            let is_delete = entry.kind == TimerRecordKind::Delete;
+            let position = self.push(&TimerLogUnit {
+                previous_unit_position: slot.last_unit_position,
+                is_rolled,
+                is_delete,
+                written_at_ms: now,
+                due_ms: slot_ms,
+                phy_offset: entry.phy_offset,
+                size: entry.size,
+                topic_hash: entry.topic_hash,
+            })?;
+
+            if slot.first_unit_position < 0 {
+                slot.first_unit_position = position;
+            }
+            slot.last_unit_position = position;
+            slot.message_count += if is_delete { -1 } else { 1 };
+            Ok(())
+        })?;
+        Ok(slots)
+    }
+
+    /// Appends a unit, and returns its position in the timer log.
     fn push(&mut self, unit: &TimerLogUnit) -> io::Result<i64> {
+        // If the file has no room for the unit, end it with a blank marker.
         let rest = self.file_size - self.end_position % self.file_size;
         if rest < UNIT_AND_END {
             if let Some(mut file) = self.file.take() {
@@ -419,6 +476,7 @@ impl TimerLogWriter {
             }
             self.end_position += rest;
         }
+
         let file = match &mut self.file {
             Some(file) => file,
             none => {
@@ -427,12 +485,14 @@ impl TimerLogWriter {
                 none.insert(BufWriter::new(file))
             }
         };
+
         file.write_all(&unit.encode())?;
-        let at = self.end_position;
+        let position = self.end_position;
         self.end_position += UNIT as u64;
-        Ok(at as i64)
+        Ok(position as i64)
     }
 
+    /// Syncs the timer log, and returns its end position.
     fn finish(mut self) -> io::Result<i64> {
         if let Some(file) = self.file.take() {
             file.into_inner()?.sync_all()?;

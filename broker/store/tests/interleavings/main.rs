@@ -132,7 +132,7 @@ fn a_writer_that_gives_up_after_its_rounds_says_so() {
     });
 }
 
-/// As in functions that lock the writer, for example to save offsets.
+/// Models the functions that lock the writer for another purpose, for example to save offsets.
 #[test]
 fn who_kept_writers_away_looks_for_what_they_left() {
     every_order(|| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub(crate) use loom::sync::Arc;
 pub(crate) use loom::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 
-/// Very small, so that a few bytes fill a chunk.
+/// The chunk size of the tail cache. It is tiny, so that a few bytes fill a chunk.
 pub(crate) const CHUNK: usize = 2;
 
 pub(crate) struct Mutex<T>(loom::sync::Mutex<T>);

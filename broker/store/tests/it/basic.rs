@@ -170,7 +170,7 @@ fn statuses_and_limits_are_upstream_s() {
     );
 }
 
-/// Takes one of this many messages.
+/// A filter that accepts every n-th message.
 struct EveryNthFilter(usize, AtomicUsize);
 
 impl PropertyFilter for EveryNthFilter {
@@ -316,7 +316,7 @@ fn a_confirm_mark_inside_a_record_or_padding_ends_at_the_border_before_it() {
         }
         slave.drive_blocking();
         wait(|| slave.written_offset() == limit && slave.confirm_offset() == border);
-        // This waits for the writer, which must not go on looking at the partial record.
+        // This call waits for the writer, which must not keep spinning on the partial record.
         slave.follow_log().unwrap();
         assert_eq!(slave.last_record_end().unwrap(), border);
     }
@@ -467,7 +467,7 @@ fn only_a_record_that_its_queue_lists_is_found_by_its_position() {
             store.record_at(unlisted).unwrap().is_none()
                 && store.record_in_memory(unlisted).is_none()
         );
-        // The same place in the queue now belongs to another record.
+        // In the second round, the same queue offset belongs to another record.
         put(&store, "deleted", 0, b"b");
     }
 }

@@ -54,7 +54,8 @@ pub(crate) fn open(config: StoreConfig) -> Arc<MessageStore> {
     open_at(config, TestClock::at(1_700_000_000_000))
 }
 
-/// Retries, because a store that was just dropped may keep its lock for a moment.
+/// Opens a store with this clock. Retries, because a store that was just dropped may keep its lock
+/// for a moment.
 pub(crate) fn open_at(config: StoreConfig, clock: Arc<TestClock>) -> Arc<MessageStore> {
     try_open(config, clock, Arc::new(store::RealDisk)).unwrap()
 }
@@ -163,7 +164,8 @@ pub(crate) fn request(
     }
 }
 
-/// Reads from memory if possible, otherwise from disk. The flag says which.
+/// Reads from memory if possible, otherwise from disk. The returned flag is true for a read from
+/// memory.
 pub(crate) fn get(
     store: &MessageStore,
     request: &GetMessageRequest<'_>,
@@ -232,7 +234,8 @@ pub(crate) fn crash(store: Arc<MessageStore>) {
     wait(|| std::fs::File::open(&lock).is_ok_and(|file| file.try_lock().is_ok()));
 }
 
-/// As `harness::TIMEOUT`. That crate would make these tests build the whole broker.
+/// The same value as `harness::TIMEOUT`. Depending on that crate would make these tests build the
+/// whole broker.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn wait(mut done: impl FnMut() -> bool) {

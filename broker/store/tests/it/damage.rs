@@ -54,7 +54,7 @@ fn damage(root: &Path, rng: &mut fastrand::Rng) -> String {
     format!("{} {what} at {at} of {len}", file.display())
 }
 
-/// Calls all functions that read.
+/// Calls every read function of the store.
 fn ask(store: &MessageStore) {
     for (topic, queues) in store.queues() {
         for queue_id in queues {

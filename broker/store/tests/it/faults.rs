@@ -15,9 +15,9 @@ use crate::common::*;
 
 #[derive(Default)]
 struct FaultyDisk {
-    /// 0: no error; 1: partial writes; 2: EIO; 3: ENOSPC.
+    /// How writes behave: 0 is no error, 1 partial writes, 2 `EIO`, and 3 `ENOSPC`.
     write: AtomicU64,
-    /// 0: no error; 1: EIO; other values: a delay in milliseconds.
+    /// How syncs behave: 0 is no error, 1 is `EIO`, and any other value is a delay in milliseconds.
     sync: AtomicU64,
     /// Syncs wait while this is set.
     stall: AtomicBool,
@@ -225,8 +225,8 @@ fn too_much_unflushed_is_answered_busy() {
     wait(|| append(&store, "t", 0, &[TestMessage::default()]).is_ok());
 }
 
-/// If the disk of a group's member is full, it must refuse entries of the leader, still accept
-/// entries without messages, and be able to remove entries that it could not write.
+/// A dledger member whose disk is full must reject the leader's entries, still accept entries
+/// without messages, and be able to truncate entries that it could not write.
 #[test]
 fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can_be_cut() {
     let dir = tempfile::tempdir().unwrap();
@@ -258,7 +258,8 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
         assert_eq!(own.term, 2);
     }
 
-    // The new leader has other entries at this place. Removing ours works while the disk is full.
+    // The new leader has other entries at these indexes. Truncating ours works while the disk is
+    // full.
     store.truncate_from(3).unwrap();
     assert_eq!(
         (store.appended_offset(), store.last_entry().index),
@@ -337,7 +338,8 @@ fn a_log_is_given_up_on_a_full_disk() {
     assert_eq!(open(config).last_entry(), entry);
 }
 
-/// A store whose queue `t` has two messages, which are only on disk, and is not loaded.
+/// Returns a restarted store whose queue `t` is not loaded yet, and has two messages that are only
+/// on disk.
 fn restarted(root: &std::path::Path) -> (Arc<FaultyDisk>, Arc<MessageStore>) {
     let (_, store) = faulty(root, FlushDiskType::AsyncFlush);
     put(&store, "t", 0, b"one");

@@ -251,7 +251,7 @@ fn queues_and_index_come_back_from_the_log_alone() {
     }
 }
 
-/// This broker had delivered 5 timer messages, and 21 were pending.
+/// The broker that wrote the fixture had delivered 5 timer messages, and 21 were pending.
 #[test]
 fn the_pending_timer_messages_of_5_3_3_are_found_in_its_wheel() {
     let dir = tempfile::tempdir().unwrap();

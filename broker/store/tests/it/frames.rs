@@ -507,7 +507,7 @@ fn a_log_that_is_given_up_goes_on_where_the_leader_s_begins() {
     let is_reading = AtomicBool::new(false);
 
     std::thread::scope(|scope| {
-        // A reader can always tell an entry that was given up from one that is missing.
+        // A concurrent reader can always distinguish a discarded entry from a missing one.
         scope.spawn(|| {
             wait(|| {
                 is_reading.store(true, Ordering::SeqCst);

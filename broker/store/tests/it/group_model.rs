@@ -1,4 +1,4 @@
-//! Compares the log of a dledger group's member with a plain `Vec`, after random appends, cuts,
+//! Compares the log of a dledger member with a plain `Vec`, after random appends, truncations,
 //! commits, restarts, failed syncs and power cuts.
 
 use std::path::Path;
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use store::{Clock, FRAME_HEADER, MessageStore, RaftFrameHeader, RaftLogOpenState, StoreConfig};
 
 use crate::common::*;
-use crate::model::{cases, seed};
+use crate::model::cases;
 use crate::power::{TornDisk, another_boot};
 
 const OWN: u32 = 1;
@@ -38,7 +38,7 @@ enum RaftLogOp {
     Kill,
     /// A sync fails, so the data that it should have written is not on disk.
     Fail,
-    /// `known` says whether the committed position was saved before.
+    /// Cuts the power. `known` says whether the committed position was saved before.
     PowerCut {
         known: bool,
     },
@@ -82,7 +82,8 @@ struct ModelMember {
     durable: u64,
 }
 
-/// Much later than the files' times, so that all files are expired.
+/// Returns a clock that is far ahead of the files' modification times, so that all files are
+/// expired.
 fn clock() -> Arc<TestClock> {
     TestClock::at(4_000_000_000_000)
 }
@@ -362,7 +363,7 @@ impl ModelMember {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(32), rng_seed: seed(), max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(32), max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
     fn the_log_of_a_group_is_a_vec_whatever_happens_to_it(ops in prop::collection::vec(op(), 1..40)) {
         let dir = tempfile::tempdir().unwrap();

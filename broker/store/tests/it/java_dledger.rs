@@ -28,7 +28,7 @@ struct JavaMember {
 }
 
 impl JavaMember {
-    /// The member with the most recent log.
+    /// Unpacks the fixture, and returns the member with the most recent log.
     fn of(fixture: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         extract(fixture, dir.path());
@@ -84,7 +84,7 @@ fn refusal(config: StoreConfig) -> String {
     opened.err().unwrap().to_string()
 }
 
-/// Length and time of each file below `dir`, except the lock.
+/// Returns the length and modification time of each file below `dir`, except the lock file.
 fn listing(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
@@ -98,7 +98,8 @@ fn listing(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
     files
 }
 
-/// Fails every write and sync after a number of them, and knows which files are not synced.
+/// A disk that fails every write and sync after a given number of them, and tracks which files are
+/// not synced.
 struct CrashingDisk(Mutex<(usize, BTreeSet<u64>)>);
 
 impl CrashingDisk {
@@ -253,7 +254,7 @@ fn damage_is_reported() {
     member.damage(last_file + 48 + 88);
     let losses = member.open().losses().unwrap();
     assert!(losses[0].contains("is damaged"), "{losses:?}");
-    // The queues have more than this log.
+    // The Java queues list more messages than this log contains.
     let store = member.converted();
     assert!(store.written_offset() < last_file);
     for queue in 0..4 {

@@ -139,8 +139,8 @@ fn check(store: &MessageStore, log: &[LoggedRecord], rng: &mut Rng) {
     assert_eq!(store.light_queue_pages("t").flatten().count(), of_t);
 }
 
-/// With retention, the index is the only place that knows where some queues end. So a history
-/// either has retention, or damages the index.
+/// Runs one random history. With retention, only the index knows where some queues end. So a
+/// history either has retention or damages the index, but never both.
 fn run_history(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let rng = &mut Rng::with_seed(seed);
@@ -223,8 +223,7 @@ fn run_history(seed: u64) {
 
 #[test]
 fn light_queues_follow_the_log_through_crashes_cuts_retention_and_damage() {
-    let seeds = std::env::var("LIGHT_SEEDS").map_or(6, |n| n.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in seeds::selected_seeds(0..6) {
         println!("seed {seed}");
         run_history(seed);
     }
@@ -262,7 +261,7 @@ fn a_long_queue_is_read_from_any_offset_and_searched_by_time() {
         assert_eq!(lite.last_store_timestamp, 1000 + offset);
     }
 
-    // A handle that is in use survives thousands of others.
+    // A queue handle that is in use is not evicted when thousands of other queues are opened.
     let held = store.queue("%LMQ%waiting", 0).unwrap();
     for (n, position) in sent.iter().enumerate() {
         assert_eq!(positions(&store, &format!("%LMQ%$t${n}"), 0), [*position]);
@@ -295,7 +294,7 @@ fn a_removal_waits_for_its_confirmation_and_loses_no_message_that_races_with_it(
     assert_eq!(range(&store, queue), (2, 3));
     assert_eq!(positions(&store, queue, 2), [late.phy_offset]);
 
-    // A copy of the log says the same.
+    // A replica of the log reaches the same state.
     let other = tempfile::tempdir().unwrap();
     let copy = open(config(other.path()));
     let mut bytes = Vec::new();
@@ -355,7 +354,7 @@ fn queues_are_exported_as_files_and_taken_over_from_them() {
     fs::remove_dir_all(dir.path().join("lightqueues")).unwrap();
     fs::remove_file(dir.path().join("offsets")).unwrap();
     for light_queues in [false, true, true] {
-        // Without the setting, they are topics with ordinary files.
+        // Without `enable_lmq`, light queues are topics with ordinary queue files.
         let store = open(StoreConfig {
             enable_lmq: light_queues,
             ..config(dir.path())

@@ -1,4 +1,4 @@
-//! Tests of functions for replication and Raft (raw bytes, ranges, cutting the log), and of
+//! Tests of the functions for replication and Raft (raw bytes, ranges, truncation), and of
 //! retention.
 
 use std::fs;
@@ -242,7 +242,8 @@ fn a_deleted_topic_begins_anew_at_zero() {
     assert_eq!(bodies(&store, "t", 0, 0), [b"new"]);
     crash(store);
 
-    // Also if the queues are rebuilt from a log that still contains the old records.
+    // The offsets stay the same when the queues are rebuilt from a log that still contains the old
+    // records.
     fs::remove_dir_all(dir.path().join("consumequeue")).unwrap();
     let store = open(small(dir.path()));
     assert_eq!(bodies(&store, "t", 0, 0), [b"new"]);
@@ -436,7 +437,7 @@ fn index_files_are_deleted_while_queries_read_them() {
     let mut config = small(dir.path());
     config.file_reserved_hours = 0;
 
-    // Much later than the files' times, so that all files are expired.
+    // The clock is far ahead of the files' modification times, so that all files are expired.
     let store = open_at(config, TestClock::at(4_000_000_000_000));
     let done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -27,7 +27,8 @@ type RecordRanges = Vec<(u64, u64)>;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Shutdown {
     Clean,
-    /// The last steps of the background work, each after this many messages.
+    /// The store is killed. The list gives the last background steps that it ran, each with the
+    /// number of messages that were stored before the step.
     Killed(&'static [(usize, StoreBackgroundTaskKind)]),
 }
 
@@ -389,7 +390,8 @@ fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
     let mut config = small(dir.path());
     config.spawns_background_threads = false;
 
-    // Several runs of pages with slots, and a last page that is not full.
+    // With these sizes, the hash slots span several runs of pages, and the last page is only partly
+    // used.
     (config.max_hash_slot_num, config.max_index_num) = (100_000, 10_000);
     let store = open_at(config.clone(), TestClock::at(START_MS));
     let index_file = || {
@@ -494,7 +496,7 @@ fn a_damaged_checkpoint_costs_time_and_no_message() {
     }
 }
 
-/// Such a member would count entries that it does not have.
+/// A member with a gap in its log would claim to have entries that it has lost.
 #[test]
 fn a_member_of_a_group_with_a_gap_in_its_log_is_refused() {
     for (second, sentence) in [
@@ -589,7 +591,8 @@ fn the_checkpoint_and_the_queues_of_another_log_are_not_applied() {
         for ending in ["stop", "kill", "power cut", "stop of Apache's broker"] {
             let has_own_checkpoint = ending != "stop of Apache's broker";
             if body_len == 100 && !has_own_checkpoint {
-                // Apache's files name records only by position, size and queue offset.
+                // Skip this case: Apache's files identify records only by position, size and queue
+                // offset.
                 continue;
             }
 

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use store::{Clock, MessageStore, StoreConfig};
 
 use crate::common::*;
@@ -47,7 +46,7 @@ enum StoreOp {
 
 /// The file size that `small` configures.
 const SEGMENT: u64 = 16 << 10;
-/// Where the file `flushed` contains the position: after the magic and the boot id.
+/// The byte offset of the position in the file `flushed`: after the magic and the boot id.
 const FLUSHED_AT: usize = 24;
 
 fn op() -> impl Strategy<Value = StoreOp> {
@@ -81,8 +80,8 @@ fn marked(root: &Path) -> u64 {
     fs::read(root.join("flushed")).map_or(0, |bytes| i64_at(&bytes, FLUSHED_AT) as u64)
 }
 
-/// `floors` are the lowest offsets at which the queues may continue after all their messages were
-/// deleted.
+/// Compares the store with the model. `floors` are the lowest offsets at which the queues may
+/// continue after all their messages were deleted.
 fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     store.check_invariants();
     assert_eq!(store.written_offset(), store.appended_offset());
@@ -140,7 +139,8 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     }
 }
 
-/// Not a library's generator, because the seeds of the regression tests below need this sequence.
+/// Returns the next random number. This is not a library's generator, because the seeds of the
+/// regression tests in this file depend on this exact sequence.
 fn xorshift(seed: &mut u64) -> u64 {
     *seed ^= *seed << 13;
     *seed ^= *seed >> 7;
@@ -232,7 +232,7 @@ fn run(ops: Vec<StoreOp>) {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path();
 
-    // Much later than the files' times, so that all files are expired.
+    // The clock is far ahead of the files' modification times, so that all files are expired.
     let clock = TestClock::at(4_000_000_000_000);
     let mut config = small(root);
     config.delete_when = vec![clock.local_hour()];
@@ -399,14 +399,8 @@ pub(crate) fn cases(usual: u32) -> u32 {
         .unwrap_or(usual)
 }
 
-/// A fixed seed, so that each run has the same cases. `STORE_MODEL_SEED` sets another one.
-pub(crate) fn seed() -> RngSeed {
-    let seed = std::env::var("STORE_MODEL_SEED").ok();
-    RngSeed::Fixed(seed.and_then(|s| s.parse().ok()).unwrap_or(4_907))
-}
-
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(48), rng_seed: seed(), max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(48), max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
     fn a_store_is_a_vec_whatever_happens_to_it(ops in prop::collection::vec(op(), 1..40)) {
         run(ops);

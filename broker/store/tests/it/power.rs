@@ -268,7 +268,8 @@ fn queues_that_a_killed_broker_did_not_sync_are_synced_by_the_next_one() {
     assert_eq!(disk.at_risk(), 0);
 }
 
-/// Otherwise, a power cut soon after the start would look like the clean stop before it.
+/// The file `abort` must be durable. Otherwise, a power cut soon after the start would look like
+/// the clean stop before it.
 #[test]
 fn that_a_store_is_open_is_on_disk_before_anything_is_taken() {
     let dir = tempfile::tempdir().unwrap();
@@ -320,7 +321,7 @@ fn units_behind_a_gap_never_come_back() {
     edit(&log, &[0; 4096], places[1]);
     another_boot(root);
 
-    // Much later than the files' times, so that all files are expired.
+    // The clock is far ahead of the files' modification times, so that all files are expired.
     let open = || open_at(config.clone(), TestClock::at(4_000_000_000_000));
     let store = open();
     assert_eq!(store.max_offset("q", 3), 3);

@@ -13,17 +13,17 @@ use smallvec::SmallVec;
 
 use crate::commit_log::record::MAX_TOPIC;
 
-/// Levels of the skip list. The highest passes 16^7 units at once.
+/// Number of levels of the skip list. A link of the highest level skips 16^7 units.
 const LEVELS: usize = 8;
-/// Each level passes 2^4 times as many units as the one below.
+/// Each level of the skip list skips 2^4 times as many units as the level below.
 const LEVEL_BITS: u32 = 4;
-/// Length and CRC at the end of an entry.
+/// Size of the length and the CRC at the end of an entry.
 pub(super) const TRAILER: usize = 6;
-/// No entry is longer.
+/// Maximum size of an encoded entry.
 pub(super) const MAX_ENTRY: usize = 11 + 2 * (32 + 8 * LEVELS) + MAX_TOPIC + TRAILER;
 
-/// Positions in the journal. The one of level `l` is that of the newest earlier unit whose offset
-/// plus one is a multiple of `16^l`.
+/// The links of a unit, as positions in the journal. The link of level `l` points to the newest
+/// earlier unit whose offset plus one is a multiple of `16^l`.
 pub(super) type LightQueueSkipListLinks = SmallVec<[u64; LEVELS]>;
 
 /// Number of links of the unit with this offset.
@@ -41,16 +41,19 @@ pub(super) fn best_link(from: i64, links: &[u64], target: i64) -> Option<(u64, i
     })
 }
 
-/// What is in memory of one light queue. The default is a queue that does not exist.
+/// The head of a light queue: the part of it that is in memory. The default is a queue that does
+/// not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LightQueueState {
     pub(super) min_offset: i64,
     pub(super) max_offset: i64,
     pub(super) last_store_timestamp: i64,
-    /// Units of this name before this position of the log are expired, or were removed.
+    /// Units with this queue's name before this position of the log have expired or were removed.
     pub(super) min_phy_offset: u64,
-    /// The links that the next unit would have on each level. Short queues need only the first.
+    /// The link that the next unit would have on the lowest level. Short queues need no other link.
     last_unit_journal_position: u64,
+    /// The links that the next unit would have on the levels above that of
+    /// [`Self::last_unit_journal_position`].
     upper_skip_links: Option<Box<[u64; LEVELS - 1]>>,
 }
 
@@ -133,19 +136,20 @@ pub(super) struct LightQueueUnit {
     pub(super) record_size: i32,
     pub(super) tags_code: i64,
     pub(super) store_timestamp: i64,
-    /// The queue was empty before.
+    /// Whether the queue was empty before this unit.
     pub(super) is_first_in_queue: bool,
     pub(super) links: LightQueueSkipListLinks,
 }
 
-/// What the end of the table says about the journal.
+/// Which part of the journal the saved table covers. It is the last entry of the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LightQueueSnapshotJournalPositions {
     /// The table has all entries below this position.
     pub(super) fully_included_until: u64,
-    /// It has none from this position on, and may have those in between.
+    /// The table has no entry from this position on. It may have the entries between
+    /// [`Self::fully_included_until`] and this position.
     pub(super) partly_included_until: u64,
-    /// Its minimum offsets lie behind the units below this position.
+    /// The table's minimum offsets are already past all units below this position.
     pub(super) expiry_applied_until: u64,
 }
 
@@ -154,12 +158,13 @@ pub(super) enum LightQueueJournalPayload {
     Unit(LightQueueUnit),
     /// The queue's new state and, in the journal, the former one.
     Head(LightQueueState, Option<LightQueueState>),
-    /// Only says how far the log has been read.
+    /// Records only how far the log has been dispatched.
     Progress,
     TableEnd(LightQueueSnapshotJournalPositions),
 }
 
-/// A place in the log: at a record, or before it. Orders never decrease within the journal.
+/// A point in the log: at a record, or just before it. The points of the journal's entries never
+/// decrease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LightQueueJournalOrderKey(u64);
 
@@ -225,8 +230,9 @@ impl<'a> LightQueueJournalEntry<'a> {
             LightQueueJournalPayload::Progress => 5,
             LightQueueJournalPayload::TableEnd(_) => 6,
         };
-        out.extend_from_slice(&[0, 0, kind]);
+        out.extend_from_slice(&[0, 0, kind]); // The length is filled in below.
         out.extend_from_slice(&self.commit_log_point.0.to_be_bytes());
+
         match &self.payload {
             LightQueueJournalPayload::Unit(unit) => {
                 out.extend_from_slice(&unit.queue_offset.to_be_bytes());
@@ -251,6 +257,7 @@ impl<'a> LightQueueJournalEntry<'a> {
                 out,
             ),
         }
+
         out.extend_from_slice(self.queue_name.as_bytes());
         let length = ((out.len() - start + TRAILER) as u16).to_be_bytes();
         out[start..start + 2].copy_from_slice(&length);
@@ -266,10 +273,12 @@ impl<'a> LightQueueJournalEntry<'a> {
         if crc32fast::hash(content).to_be_bytes() != *crc {
             return None;
         }
+
         let mut fields = JournalEntryFieldReader(content.get(2..content.len().checked_sub(2)?)?);
         let [kind] = fields.take()?;
         let log_point = LightQueueJournalOrderKey(fields.u64()?);
-        let change = match kind {
+
+        let payload = match kind {
             1 | 2 => {
                 let queue_offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
                 LightQueueJournalPayload::Unit(LightQueueUnit {
@@ -294,6 +303,7 @@ impl<'a> LightQueueJournalEntry<'a> {
             }),
             _ => return None,
         };
+
         let is_about_queue = kind <= 4;
         if is_about_queue && fields.0.is_empty() {
             return None;
@@ -301,7 +311,7 @@ impl<'a> LightQueueJournalEntry<'a> {
         let entry = Self {
             commit_log_point: log_point,
             queue_name: std::str::from_utf8(fields.0).ok()?,
-            payload: change,
+            payload,
         };
         Some((entry, length))
     }

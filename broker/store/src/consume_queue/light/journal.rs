@@ -1,5 +1,5 @@
 //! The journal of the light queues: one sequence of entries, in files that are named after their
-//! first position. Its end is in memory, too.
+//! first position. The newest entries are also kept in memory.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -16,7 +16,7 @@ use crate::consume_queue::remove_directory;
 use crate::error::StoreError;
 use crate::fs::disk::{Disk, read_full_at, write_all_at};
 
-/// Written bytes that stay in memory, for consumers that keep up: about 45,000 messages.
+/// How many written bytes stay in memory, for consumers that keep up: about 45,000 messages.
 const RETAINED_BYTES: usize = 4 << 20;
 /// Read size of a scan.
 const SCAN_BYTES: usize = 256 << 10;
@@ -26,7 +26,8 @@ pub(super) struct LightQueueJournal {
     pub(super) disk: Arc<dyn Disk>,
     /// A file that has reached this size gets no more entries.
     file_size: u64,
-    /// Locked first, while files are written, synced, cut or deleted.
+    /// Locked while files are written, synced, truncated or deleted. Lock it before
+    /// [`Self::files_by_start_position`] and [`Self::tail`].
     watermarks: Mutex<LightQueueJournalWatermarks>,
     files_by_start_position: RwLock<BTreeMap<u64, Arc<LongLivedFile>>>,
     tail: Mutex<LightQueueJournalTailBuffer>,
@@ -40,7 +41,8 @@ struct LightQueueJournalWatermarks {
 
 #[derive(Default)]
 struct LightQueueJournalTailBuffer {
-    /// Not greater than [`LightQueueJournalWatermarks::written_position`].
+    /// Position of the first of [`Self::bytes`]. Never greater than
+    /// [`LightQueueJournalWatermarks::written_position`].
     start_position: u64,
     bytes: Vec<u8>,
 }
@@ -56,18 +58,19 @@ impl LightQueueJournal {
     /// last valid entry. The directory is created with the first file.
     pub(super) fn open(dir: PathBuf, file_size: u64, disk: Arc<dyn Disk>) -> io::Result<Self> {
         let mut files = BTreeMap::new();
-        let mut end = None;
+        let mut previous_end = None;
         for base in numbered_files(&dir)? {
             let path = dir.join(file_name(base));
-            if end.is_some_and(|end| end != base) {
+            if previous_end.is_some_and(|previous_end| previous_end != base) {
                 fs::remove_file(path)?;
                 continue;
             }
             let file = OpenOptions::new().read(true).write(true).open(path)?;
-            end = Some(base.saturating_add(file.metadata()?.len()));
+            previous_end = Some(base.saturating_add(file.metadata()?.len()));
             files.insert(base, Arc::new(LongLivedFile::from(file)));
         }
-        let end = end.unwrap_or(0);
+
+        let end = previous_end.unwrap_or(0);
         Ok(Self {
             dir,
             disk,
@@ -96,12 +99,12 @@ impl LightQueueJournal {
         !self.files_by_start_position.read().is_empty()
     }
 
-    /// An empty file beside the directory, which shows that there has been a journal.
+    /// Path of an empty file beside the directory, which shows that a journal has existed.
     fn marker(&self) -> PathBuf {
         self.dir.with_extension("used")
     }
 
-    /// Whether somebody has deleted all files.
+    /// Whether a journal has existed, but all its files have been deleted from outside.
     pub(super) fn is_lost(&self) -> bool {
         !self.has_files() && self.marker().exists()
     }
@@ -126,7 +129,7 @@ impl LightQueueJournal {
         position
     }
 
-    /// Reads from memory; `None` if the position is not there.
+    /// Reads from memory. Returns `None` if `position` is no longer in memory.
     pub(super) fn read_from_memory(&self, position: u64, buffer: &mut [u8]) -> Option<usize> {
         let tail = self.tail.lock();
         let from = usize::try_from(position.checked_sub(tail.start_position)?).ok()?;
@@ -136,7 +139,7 @@ impl LightQueueJournal {
         Some(n)
     }
 
-    /// Reads from memory or from one file. Reads nothing of a deleted file.
+    /// Reads from memory or from one file. Returns 0 if the file has been deleted.
     pub(super) fn read(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
         if let Some(n) = self.read_from_memory(position, buffer) {
             return Ok(n);
@@ -160,35 +163,42 @@ impl LightQueueJournal {
 
     /// Writes the new entries.
     pub(super) fn write(&self) -> Result<(), StoreError> {
-        let mut progress = self.watermarks.lock();
-        let from = progress.written_position;
+        let mut watermarks = self.watermarks.lock();
+        let from = watermarks.written_position;
         let mut bytes = vec![0; (self.end() - from) as usize];
         if bytes.is_empty() {
             return Ok(());
         }
+
         let (base, file) = self.file_for(from).map_err(self.error("create"))?;
         self.read_from_memory(from, &mut bytes);
         if let Err(error) = write_all_at(&*self.disk, &file, &bytes, from - base) {
             return Err(self.error("write")(error));
         }
-        progress.written_position += bytes.len() as u64;
+        watermarks.written_position += bytes.len() as u64;
+
+        // Trim the written part of the tail in large steps, because trimming moves all remaining
+        // bytes.
         let mut tail = self.tail.lock();
-        let old = ((progress.written_position - tail.start_position) as usize)
+        let excess_len = ((watermarks.written_position - tail.start_position) as usize)
             .saturating_sub(RETAINED_BYTES);
-        if old > RETAINED_BYTES / 4 {
-            tail.bytes.drain(..old);
+        if excess_len > RETAINED_BYTES / 4 {
+            tail.bytes.drain(..excess_len);
             tail.bytes.shrink_to(4 * RETAINED_BYTES);
-            tail.start_position += old as u64;
+            tail.start_position += excess_len as u64;
         }
         Ok(())
     }
 
+    /// Returns the file that receives the entries from `position` on, and its start position.
+    /// Creates a new file if the last one is full.
     fn file_for(&self, position: u64) -> io::Result<(u64, Arc<LongLivedFile>)> {
         if let Some((base, file)) = self.files_by_start_position.read().last_key_value()
             && position - base < self.file_size
         {
             return Ok((*base, Arc::clone(file)));
         }
+
         File::create(self.marker())?;
         fs::create_dir_all(&self.dir)?;
         let file = OpenOptions::new()
@@ -198,6 +208,7 @@ impl LightQueueJournal {
             .truncate(true)
             .open(self.dir.join(file_name(position)))?;
         self.sync_directory()?;
+
         let file = Arc::new(LongLivedFile::from(file));
         self.files_by_start_position
             .write()
@@ -211,46 +222,50 @@ impl LightQueueJournal {
 
     /// Makes everything written so far durable.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
-        let mut progress = self.watermarks.lock();
+        let mut watermarks = self.watermarks.lock();
         let files = self.files_by_start_position.read().clone();
-        let mut end = progress.written_position;
+        let mut end = watermarks.written_position;
         for (base, file) in files.iter().rev() {
-            if end <= progress.synced_position {
+            if end <= watermarks.synced_position {
                 break;
             }
             self.disk.sync_data(file).map_err(self.sync_error())?;
             end = *base;
         }
-        progress.synced_position = progress.written_position;
+        watermarks.synced_position = watermarks.written_position;
         Ok(())
     }
 
-    /// Removes the entries from `position` on. They do not return after a power cut.
+    /// Durably removes the entries from `position` on, so that they cannot reappear after a power
+    /// cut.
     pub(super) fn cut(&self, position: u64) -> Result<(), StoreError> {
-        let mut progress = self.watermarks.lock();
-        let removed = self
+        let mut watermarks = self.watermarks.lock();
+
+        let removed_files = self
             .files_by_start_position
             .write()
             .split_off(&(position + 1));
-        for base in removed.keys().rev() {
+        for base in removed_files.keys().rev() {
             fs::remove_file(self.dir.join(file_name(*base))).map_err(self.error("remove"))?;
             retry_on_shortage(|| self.sync_directory()).map_err(self.sync_error())?;
         }
-        // A write that failed may have left bytes behind `written_position`.
-        progress.written_position = progress.written_position.min(position);
-        progress.synced_position = progress.synced_position.min(position);
-        let last = self.files_by_start_position.read().clone().pop_last();
-        if let Some((base, file)) = last {
-            let length = progress.written_position - base;
+
+        // A write that failed may have left bytes past `written_position`.
+        watermarks.written_position = watermarks.written_position.min(position);
+        watermarks.synced_position = watermarks.synced_position.min(position);
+        let last_file = self.files_by_start_position.read().clone().pop_last();
+        if let Some((base, file)) = last_file {
+            let length = watermarks.written_position - base;
             if file.metadata().map_err(self.error("look at"))?.len() > length {
                 file.set_len(length).map_err(self.error("cut"))?;
                 self.disk.sync_data(&file).map_err(self.sync_error())?;
             }
         }
+
         let mut tail = self.tail.lock();
         tail.start_position = tail.start_position.min(position);
-        let kept = (position - tail.start_position) as usize;
-        tail.bytes.truncate(kept);
+        let kept_len = (position - tail.start_position) as usize;
+        tail.bytes.truncate(kept_len);
         Ok(())
     }
 
@@ -265,7 +280,7 @@ impl LightQueueJournal {
 
     /// Deletes the files that end at or below `position`. The last one always stays.
     pub(super) fn remove_below(&self, position: u64) -> Result<(), StoreError> {
-        let _progress = self.watermarks.lock();
+        let _watermarks = self.watermarks.lock();
         while self.has_file_below(position) {
             let first = self.start();
             fs::remove_file(self.dir.join(file_name(first))).map_err(self.error("remove"))?;
@@ -276,20 +291,20 @@ impl LightQueueJournal {
 
     /// Deletes the directory. The next entry has the position 0.
     pub(super) fn clear(&self) -> Result<(), StoreError> {
-        let mut progress = self.watermarks.lock();
+        let mut watermarks = self.watermarks.lock();
         remove_directory(&self.dir)?;
         if self.marker().exists() {
             fs::remove_file(self.marker()).map_err(self.error("remove"))?;
         }
         self.files_by_start_position.write().clear();
         *self.tail.lock() = LightQueueJournalTailBuffer::default();
-        *progress = LightQueueJournalWatermarks::default();
+        *watermarks = LightQueueJournalWatermarks::default();
         Ok(())
     }
 }
 
-/// Calls `visit` with each entry from `position` on, and its position, until it returns false.
-/// Returns the position of that entry, or of the first one that is missing or damaged.
+/// Calls `visit` with each entry from `position` on, and its position, until `visit` returns false.
+/// Returns the position of that entry, or of the first entry that is missing or damaged.
 pub(super) fn scan(
     read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
     mut position: u64,
@@ -297,6 +312,7 @@ pub(super) fn scan(
 ) -> io::Result<u64> {
     const { assert!(SCAN_BYTES >= MAX_ENTRY) };
     let mut buffer = vec![0; SCAN_BYTES];
+
     loop {
         let start = position;
         let n = read(position, &mut buffer)?;
@@ -308,6 +324,7 @@ pub(super) fn scan(
             }
             position += length as u64;
         }
+
         if position == start {
             return Ok(position);
         }

@@ -1,8 +1,9 @@
 //! Saves and loads the heads of the light queues, and shortens the journal at both ends.
 //!
-//! The file `table` has an entry for each queue, and a [`LightQueueSnapshotJournalPositions`]. It
-//! is written page by page while messages arrive, so some heads are newer than others. Applying the
-//! journal from where it ended before the first page makes all of them right.
+//! The file `table` has an entry for each queue, followed by a
+//! [`LightQueueSnapshotJournalPositions`]. It is written page by page while messages arrive, so
+//! some heads are newer than others. Replaying the journal from where it ended before the first
+//! page brings all of them up to date.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +12,7 @@ use runtime::descriptors::retry_on_shortage;
 
 use super::entry::{
     LightQueueJournalEntry, LightQueueJournalOrderKey, LightQueueJournalPayload,
-    LightQueueSnapshotJournalPositions, LightQueueState, MAX_ENTRY, TRAILER,
+    LightQueueSnapshotJournalPositions, LightQueueState, LightQueueUnit, MAX_ENTRY, TRAILER,
 };
 use super::journal::scan;
 use super::{LightQueueIndex, LightQueueStateTable, PAGE_QUEUES, seek};
@@ -22,7 +23,7 @@ use crate::fs::disk::{read_full_at, write_all_at};
 const TABLE: &str = "table";
 const NEW_TABLE: &str = "table.tmp";
 /// The table is saved when the journal has grown by this much, and by [`BYTES_PER_QUEUE`] for each
-/// queue. So a start reads less of the journal than of a large table, and saving takes a fixed
+/// queue. So startup reads less of the journal than of a large table, and saving takes a fixed
 /// share of the work.
 const MIN_JOURNAL_BYTES: u64 = 32 << 20;
 const BYTES_PER_QUEUE: u64 = 64;
@@ -32,7 +33,7 @@ pub(super) struct LightQueueSnapshotBookkeeping {
     saved_journal_positions: LightQueueSnapshotJournalPositions,
     /// Where the journal ended at the last attempt to save.
     journal_end_at_last_attempt: u64,
-    /// The minimum offsets lie behind the units below this position of the journal.
+    /// The queues' minimum offsets are already past all units below this position of the journal.
     expired_until_journal_position: u64,
 }
 
@@ -46,50 +47,59 @@ impl LightQueueIndex {
         scan(read, from, visit).map_err(self.journal.error("read"))
     }
 
+    /// Reads the table and replays the journal. If either is damaged, starts an empty index.
     pub(super) fn load(&self) -> Result<(), StoreError> {
         let mut heads = LightQueueStateTable::default();
-        let saved = self.read_table(&mut heads);
-        let saved = saved.map_err(self.journal.error("read"))?;
-        let mut end = None;
-        let saved = saved.filter(|saved| {
-            self.journal.start() <= saved.expiry_applied_until && !self.journal.is_lost()
-        });
-        if let Some(saved) = saved {
-            let valid = self.scan_journal(saved.fully_included_until, |position, entry| {
-                heads.apply(position, entry);
-                true
-            })?;
-            end = (saved.partly_included_until..=self.journal.end())
-                .contains(&valid)
-                .then_some(valid);
-        }
-        let (Some(saved), Some(end)) = (saved, end) else {
-            tracing::warn!(
-                "the index of the light queues is damaged or missing, rebuilding it from the log"
-            );
-            self.clear()?;
-            // An index without files would pass for that of a store without light queues.
-            self.journal.append(&LightQueueJournalEntry {
-                commit_log_point: LightQueueJournalOrderKey::default(),
-                queue_name: "",
-                payload: LightQueueJournalPayload::Progress,
-            });
-            return match self.journal.write() {
-                // An empty file says the same.
-                Err(error) if error.is_disk_full() && self.journal.has_files() => Ok(()),
-                written => written,
-            };
+        let coverage = self
+            .read_table(&mut heads)
+            .map_err(self.journal.error("read"))?;
+        let Some(coverage) = coverage else {
+            return self.reset_for_rebuild();
         };
+        if self.journal.start() > coverage.expiry_applied_until || self.journal.is_lost() {
+            return self.reset_for_rebuild();
+        }
+
+        let valid_end = self.scan_journal(coverage.fully_included_until, |position, entry| {
+            heads.apply(position, entry);
+            true
+        })?;
+        // The journal must reach every entry that the table may contain.
+        if !(coverage.partly_included_until..=self.journal.end()).contains(&valid_end) {
+            return self.reset_for_rebuild();
+        }
+
         *self.queue_states.lock() = heads;
         *self.snapshot_progress.lock() = LightQueueSnapshotBookkeeping {
-            saved_journal_positions: saved,
-            journal_end_at_last_attempt: saved.fully_included_until,
-            expired_until_journal_position: saved.expiry_applied_until,
+            saved_journal_positions: coverage,
+            journal_end_at_last_attempt: coverage.fully_included_until,
+            expired_until_journal_position: coverage.expiry_applied_until,
         };
-        self.journal.cut(end)
+        self.journal.cut(valid_end)
     }
 
-    /// Returns `None` if the table is damaged. A missing one is empty.
+    /// Replaces a damaged index by an empty one, which recovery then rebuilds from the log.
+    fn reset_for_rebuild(&self) -> Result<(), StoreError> {
+        tracing::warn!(
+            "the index of the light queues is damaged or missing, rebuilding it from the log"
+        );
+        self.clear()?;
+
+        // Write one entry. Without files, the store would look as if it had no light queues.
+        self.journal.append(&LightQueueJournalEntry {
+            commit_log_point: LightQueueJournalOrderKey::default(),
+            queue_name: "",
+            payload: LightQueueJournalPayload::Progress,
+        });
+        match self.journal.write() {
+            // An empty file serves the same purpose.
+            Err(error) if error.is_disk_full() && self.journal.has_files() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Reads the table into `heads`, and returns which part of the journal it covers. Returns
+    /// `None` if the table is damaged. A missing table is treated as empty.
     fn read_table(
         &self,
         heads: &mut LightQueueStateTable,
@@ -98,35 +108,37 @@ impl LightQueueIndex {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Some(Default::default())),
             file => file?,
         };
-        let mut extent = None;
+
+        let mut coverage = None;
         let read = |position, buffer: &mut [u8]| read_full_at(&file, buffer, position);
         scan(read, 0, |position, entry| {
             if let LightQueueJournalPayload::TableEnd(end) = entry.payload {
-                extent = Some(end);
+                coverage = Some(end);
             }
             heads.apply(position, entry);
             true
         })?;
-        Ok(extent)
+        Ok(coverage)
     }
 
     /// Saves the table if the journal has grown enough.
     pub(crate) fn save_if_due(&self) -> Result<(), StoreError> {
         // Retention may hold the lock for seconds.
-        let Some(mut table) = self.snapshot_progress.try_lock() else {
+        let Some(mut progress) = self.snapshot_progress.try_lock() else {
             return Ok(());
         };
-        let due = MIN_JOURNAL_BYTES.max(BYTES_PER_QUEUE * self.count() as u64);
-        if self.journal.end() < table.journal_end_at_last_attempt + due {
+        let min_growth = MIN_JOURNAL_BYTES.max(BYTES_PER_QUEUE * self.count() as u64);
+        if self.journal.end() < progress.journal_end_at_last_attempt + min_growth {
             return Ok(());
         }
-        self.save(&mut table, None)
+        self.save(&mut progress, None)
     }
 
-    /// `cut` is where the journal ends, if the caller is about to cut it there.
+    /// Saves the table. If the caller is about to truncate the journal, `cut` is the journal's new
+    /// end.
     fn save(
         &self,
-        table: &mut LightQueueSnapshotBookkeeping,
+        progress: &mut LightQueueSnapshotBookkeeping,
         cut: Option<u64>,
     ) -> Result<(), StoreError> {
         let journal = &self.journal;
@@ -135,51 +147,63 @@ impl LightQueueIndex {
             (heads.dispatched_until, cut.unwrap_or_else(|| journal.end()))
         };
         let (log_point, complete_until) = end();
-        table.journal_end_at_last_attempt = complete_until;
+        progress.journal_end_at_last_attempt = complete_until;
+
         let path = journal.dir.join(NEW_TABLE);
         let write = || -> Result<LightQueueSnapshotJournalPositions, StoreError> {
             journal.write()?;
             let file = File::create(&path).map_err(journal.error("create"))?;
-            let mut bytes = Vec::new();
-            let mut length = 0;
-            let mut flush = |bytes: &mut Vec<u8>| {
-                let written = write_all_at(&*journal.disk, &file, bytes, length);
-                length += bytes.len() as u64;
-                bytes.clear();
-                written.map_err(journal.error("write"))
-            };
-            for parent in self.parents() {
-                let mut cursor = Some(0);
-                while let Some(at) = cursor {
-                    cursor = self.encode_page(&parent, at, &mut bytes);
-                    flush(&mut bytes)?;
-                }
-            }
-            let extent = LightQueueSnapshotJournalPositions {
+            let heads_len = self.write_heads(&file)?;
+
+            let coverage = LightQueueSnapshotJournalPositions {
                 fully_included_until: complete_until,
                 partly_included_until: end().1,
-                expiry_applied_until: table.expired_until_journal_position,
+                expiry_applied_until: progress.expired_until_journal_position,
             };
-            let last = LightQueueJournalEntry {
+            let last_entry = LightQueueJournalEntry {
                 commit_log_point: log_point,
                 queue_name: "",
-                payload: LightQueueJournalPayload::TableEnd(extent),
+                payload: LightQueueJournalPayload::TableEnd(coverage),
             };
-            last.encode(&mut bytes);
-            flush(&mut bytes)?;
-            // The heads point into the journal.
+            let mut bytes = Vec::new();
+            last_entry.encode(&mut bytes);
+            write_all_at(&*journal.disk, &file, &bytes, heads_len)
+                .map_err(journal.error("write"))?;
+
+            // The heads point into the journal, so it must be durable before the table is.
             journal.write()?;
             journal.sync()?;
-            let synced = journal.disk.sync_data(&file);
-            synced.map_err(journal.sync_error())?;
+            journal
+                .disk
+                .sync_data(&file)
+                .map_err(journal.sync_error())?;
             fs::rename(&path, journal.dir.join(TABLE)).map_err(journal.error("rename"))?;
-            Ok(extent)
+            Ok(coverage)
         };
-        table.saved_journal_positions = write().inspect_err(|_| {
+
+        progress.saved_journal_positions = write().inspect_err(|_| {
             // Usually the disk is full. Do not leave the incomplete file there.
             let _ = fs::remove_file(&path);
         })?;
         journal.sync_directory().map_err(journal.sync_error())
+    }
+
+    /// Writes the heads of all queues to a new table, page by page. Returns the number of bytes
+    /// written.
+    fn write_heads(&self, file: &File) -> Result<u64, StoreError> {
+        let mut bytes = Vec::new();
+        let mut written_len = 0;
+        for parent in self.parents() {
+            let mut next_cursor = Some(0);
+            while let Some(cursor) = next_cursor {
+                bytes.clear();
+                next_cursor = self.encode_page(&parent, cursor, &mut bytes);
+                write_all_at(&*self.journal.disk, file, &bytes, written_len)
+                    .map_err(self.journal.error("write"))?;
+                written_len += bytes.len() as u64;
+            }
+        }
+        Ok(written_len)
     }
 
     fn encode_page(&self, parent: &str, cursor: usize, out: &mut Vec<u8>) -> Option<usize> {
@@ -198,17 +222,21 @@ impl LightQueueIndex {
             })
     }
 
-    /// Raises the minimum offsets after log files were deleted, and deletes the journal's files
-    /// that have only such units. The work depends on the number of deleted messages alone.
+    /// Raises the minimum offsets after log files were deleted, and deletes the journal files that
+    /// contain only expired units. The work depends only on the number of deleted messages.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
-        let mut table = self.snapshot_progress.lock();
-        let end = self.journal.end();
-        let mut is_behind = false;
-        table.expired_until_journal_position =
-            self.scan_journal(table.expired_until_journal_position, |_, entry| {
+        let mut progress = self.snapshot_progress.lock();
+        let journal_end = self.journal.end();
+
+        let mut has_reached_live_entry = false;
+        let expired_until =
+            self.scan_journal(progress.expired_until_journal_position, |_, entry| {
                 let position = entry.commit_log_point.position();
-                is_behind = position >= log_min;
-                if let (LightQueueJournalPayload::Unit(unit), false) = (&entry.payload, is_behind) {
+                if position >= log_min {
+                    has_reached_live_entry = true;
+                    return false;
+                }
+                if let LightQueueJournalPayload::Unit(unit) = &entry.payload {
                     self.queue_states.lock().update(entry.queue_name, |head| {
                         if head.min_phy_offset <= position {
                             head.min_offset = head
@@ -218,18 +246,19 @@ impl LightQueueIndex {
                         }
                     });
                 }
-                !is_behind
+                true
             })?;
-        if self
-            .journal
-            .has_file_below(table.expired_until_journal_position)
-        {
-            self.save(&mut table, None)?;
-            self.journal
-                .remove_below(table.expired_until_journal_position)?;
+        progress.expired_until_journal_position = expired_until;
+
+        // Save the table first, because the old table may need the files that are deleted here.
+        if self.journal.has_file_below(expired_until) {
+            self.save(&mut progress, None)?;
+            self.journal.remove_below(expired_until)?;
         }
-        if !is_behind && table.expired_until_journal_position < end {
-            return Err(self.damaged(table.expired_until_journal_position));
+
+        // The only other reason for the scan to stop early is an entry that cannot be decoded.
+        if !has_reached_live_entry && expired_until < journal_end {
+            return Err(self.damaged(expired_until));
         }
         Ok(())
     }
@@ -241,116 +270,156 @@ impl LightQueueIndex {
         ))
     }
 
-    /// Takes back what the records from `position` on have done. Nothing may be appended or pushed
+    /// Undoes the effects of the records from `position` on. Nothing may be appended or pushed
     /// meanwhile.
     pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
-        let mut table = self.snapshot_progress.lock();
-        let order = LightQueueJournalOrderKey::before(position);
-        if self.queue_states.lock().dispatched_until > order {
+        let mut progress = self.snapshot_progress.lock();
+        let log_point = LightQueueJournalOrderKey::before(position);
+        if self.queue_states.lock().dispatched_until > log_point {
             let mut end = self.journal.end();
-            while let Some(start) = self.undo_last(end, order, log_min)? {
+            while let Some(start) = self.undo_last(end, log_point, log_min)? {
                 end = start;
             }
-            self.queue_states.lock().dispatched_until = order;
-            table.expired_until_journal_position = table.expired_until_journal_position.min(end);
-            table.journal_end_at_last_attempt = table.journal_end_at_last_attempt.min(end);
-            if end < table.saved_journal_positions.partly_included_until {
-                match retry_on_shortage(|| self.save(&mut table, Some(end))) {
-                    // Without a table, the next start may have to rebuild the index.
-                    Err(error) if error.is_disk_full() => self.remove_table(&mut table)?,
+            self.queue_states.lock().dispatched_until = log_point;
+
+            // If the saved table may contain entries that were undone, replace it before the
+            // journal is truncated.
+            progress.expired_until_journal_position =
+                progress.expired_until_journal_position.min(end);
+            progress.journal_end_at_last_attempt = progress.journal_end_at_last_attempt.min(end);
+            if end < progress.saved_journal_positions.partly_included_until {
+                match retry_on_shortage(|| self.save(&mut progress, Some(end))) {
+                    // Without a table, the next startup may have to rebuild the index.
+                    Err(error) if error.is_disk_full() => self.remove_table(&mut progress)?,
                     other => other?,
                 }
             }
+
             self.journal.cut(end)?;
-            self.append_progress(order);
+            self.append_progress(log_point);
             // Without this entry, the journal may seem to end before the start of the log.
             match retry_on_shortage(|| self.journal.write()) {
                 Err(error) if error.is_disk_full() => {}
-                written => written.and_then(|()| self.journal.sync())?,
+                result => result.and_then(|()| self.journal.sync())?,
             }
         }
+
         self.sync_next_offsets();
         Ok(())
     }
 
-    fn remove_table(&self, table: &mut LightQueueSnapshotBookkeeping) -> Result<(), StoreError> {
+    fn remove_table(&self, progress: &mut LightQueueSnapshotBookkeeping) -> Result<(), StoreError> {
         fs::remove_file(self.journal.dir.join(TABLE)).map_err(self.journal.error("remove"))?;
-        (
-            table.saved_journal_positions,
-            table.journal_end_at_last_attempt,
-        ) = (LightQueueSnapshotJournalPositions::default(), 0);
+        progress.saved_journal_positions = LightQueueSnapshotJournalPositions::default();
+        progress.journal_end_at_last_attempt = 0;
         let synced = retry_on_shortage(|| self.journal.sync_directory());
         synced.map_err(self.journal.sync_error())
     }
 
-    /// Takes back the entry that ends at `end`, if it is behind `kept`. Returns its start.
+    /// Undoes the journal entry that ends at `end`, and returns its start. Returns `None` if there
+    /// is no such entry, or its point in the log is not past `kept_until`.
     fn undo_last(
         &self,
         end: u64,
-        kept: LightQueueJournalOrderKey,
+        kept_until: LightQueueJournalOrderKey,
         log_min: u64,
     ) -> Result<Option<u64>, StoreError> {
         if end <= self.journal.start() {
             return Ok(None);
         }
-        let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
+
+        // The trailer of an entry has its length, which leads to its start.
         let mut buffer = [0; MAX_ENTRY];
         let trailer = end.saturating_sub(TRAILER as u64);
-        read(trailer, &mut buffer[..TRAILER]).map_err(self.journal.error("read"))?;
+        self.journal
+            .read(trailer, &mut buffer[..TRAILER])
+            .map_err(self.journal.error("read"))?;
         let start = end.saturating_sub(u64::from(u16::from_be_bytes([buffer[0], buffer[1]])));
-        let n = read(start, &mut buffer).map_err(self.journal.error("read"))?;
+
+        let n = self
+            .journal
+            .read(start, &mut buffer)
+            .map_err(self.journal.error("read"))?;
         let (entry, _) = LightQueueJournalEntry::decode(&buffer[..n])
             .filter(|(_, length)| start + *length as u64 == end)
             .ok_or_else(|| self.damaged(start))?;
-        if entry.commit_log_point <= kept {
+        if entry.commit_log_point <= kept_until {
             return Ok(None);
         }
-        let queue = entry.queue_name;
-        // `None` for a unit that has expired or is damaged.
-        let find = |from: (i64, &[u64]), target| match seek(&read, queue, from, target) {
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => Ok(None),
-            found => found.map(Some).map_err(self.journal.error("read")),
-        };
+
         match entry.payload {
-            LightQueueJournalPayload::Unit(unit) => {
-                let previous = if unit.is_first_in_queue {
-                    None
-                } else {
-                    find((unit.queue_offset, &unit.links), unit.queue_offset - 1)?
-                };
-                self.queue_states.lock().update(queue, |head| {
-                    (head.min_offset, head.max_offset) =
-                        (head.min_offset.min(unit.queue_offset), unit.queue_offset);
-                    head.set_links(unit.links);
-                    if let Some((_, previous)) = previous {
-                        head.last_store_timestamp = previous.store_timestamp;
-                    }
-                });
-            }
+            LightQueueJournalPayload::Unit(unit) => self.undo_unit(entry.queue_name, unit)?,
             LightQueueJournalPayload::Head(_, former) => {
-                let mut former: LightQueueState = former.unwrap_or_default();
-                // Retention has not seen this queue since it was replaced.
-                let links = former.all_links();
-                let is_expired = |offset| {
-                    let found = find((former.max_offset, &links), offset);
-                    found.map(|found| found.is_none_or(|(order, _)| order.position() < log_min))
-                };
-                former.min_offset = partition(former.min_offset, former.max_offset, is_expired)?;
-                self.queue_states
-                    .lock()
-                    .update(queue, |head| *head = former);
+                self.restore_head(entry.queue_name, former.unwrap_or_default(), log_min)?;
             }
             LightQueueJournalPayload::Progress | LightQueueJournalPayload::TableEnd(_) => {}
         }
         Ok(Some(start))
     }
 
+    /// Removes `unit`, which is the newest unit of `queue`, from the queue's head.
+    fn undo_unit(&self, queue: &str, unit: LightQueueUnit) -> Result<(), StoreError> {
+        let previous = if unit.is_first_in_queue {
+            None
+        } else {
+            self.find_unit(queue, unit.queue_offset, &unit.links, unit.queue_offset - 1)?
+        };
+
+        self.queue_states.lock().update(queue, |head| {
+            head.min_offset = head.min_offset.min(unit.queue_offset);
+            head.max_offset = unit.queue_offset;
+            head.set_links(unit.links);
+            if let Some((_, previous_unit)) = previous {
+                head.last_store_timestamp = previous_unit.store_timestamp;
+            }
+        });
+        Ok(())
+    }
+
+    /// Gives `queue` back its `former` head, which a journal entry had replaced.
+    fn restore_head(
+        &self,
+        queue: &str,
+        mut former: LightQueueState,
+        log_min: u64,
+    ) -> Result<(), StoreError> {
+        // Retention has not updated this head since it was replaced, so skip its expired units now.
+        let links = former.all_links();
+        let is_expired = |offset| {
+            self.find_unit(queue, former.max_offset, &links, offset)
+                .map(|unit| unit.is_none_or(|(log_point, _)| log_point.position() < log_min))
+        };
+        former.min_offset = partition(former.min_offset, former.max_offset, is_expired)?;
+
+        self.queue_states
+            .lock()
+            .update(queue, |head| *head = former);
+        Ok(())
+    }
+
+    /// Finds the unit with the offset `target`, starting at the later offset `from` and its
+    /// `links`. Returns `None` if the unit has expired or is damaged.
+    fn find_unit(
+        &self,
+        queue: &str,
+        from: i64,
+        links: &[u64],
+        target: i64,
+    ) -> Result<Option<(LightQueueJournalOrderKey, LightQueueUnit)>, StoreError> {
+        let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
+        match seek(&read, queue, (from, links), target) {
+            Err(e) if e.kind() == io::ErrorKind::InvalidData => Ok(None),
+            result => result.map(Some).map_err(self.journal.error("read")),
+        }
+    }
+
     /// Removes all queues and files. Nothing may be appended or pushed meanwhile.
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
-        let mut table = self.snapshot_progress.lock();
+        let mut progress = self.snapshot_progress.lock();
         let mut heads = self.queue_states.lock();
         let former = std::mem::take(&mut *heads);
-        // Pulls that wait keep their handles.
+
+        // Pull requests that are waiting for messages keep their handles.
         for handle in former
             .handles_oldest_first
             .into_iter()
@@ -361,8 +430,9 @@ impl LightQueueIndex {
             heads.handles_oldest_first.push_back(handle);
         }
         drop(heads);
+
         self.sync_next_offsets();
-        *table = LightQueueSnapshotBookkeeping::default();
+        *progress = LightQueueSnapshotBookkeeping::default();
         self.journal.clear()
     }
 }
