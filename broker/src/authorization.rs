@@ -1,9 +1,10 @@
-//! Who sends a request, and whether it may: the same for remoting and gRPC.
+//! Authentication and authorization of requests, shared by remoting and gRPC.
 //!
-//! Authentication makes a [`Principal`]. A protocol decodes its request once, into a type that is
-//! [`AccessControlledRequest`], and [`Principal::authorize`] wraps it in [`Authorized`]. The
-//! functions of `messaging` take only that, so the check cannot be left out, and it has seen the
-//! names that they use. The decisions themselves are in [`broker_core::access`].
+//! Authentication produces a [`Principal`]. A protocol decodes its request once, into a type that
+//! implements [`AccessControlledRequest`], and [`Principal::authorize`] wraps it in [`Authorized`].
+//! The functions that serve requests accept only that wrapper, so the check cannot be skipped, and
+//! it covers exactly the names that they use. The decisions themselves are made in
+//! [`broker_core::access`].
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -38,8 +39,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::request_error::RequestError;
 
-/// Ext fields of a forwarded request: the address and the user of the client that has sent it.
+/// The ext field of a forwarded request that has the original client's address.
 pub(crate) const PRINCIPAL_ADDRESS: &str = "principalAddress";
+/// The ext field of a forwarded request that has the original client's user name.
 pub(crate) const PRINCIPAL_USER: &str = "principalUser";
 /// Topics in which messages wait for the topic in their `REAL_TOPIC`.
 const WAITING_TOPICS: [&str; 5] = [
@@ -56,32 +58,33 @@ const BOOKKEEPING_TOPICS: [&str; 4] = [
     LEASE_TOPIC,
     STATE_TOPIC,
 ];
-/// Most names in a line about a refusal.
+/// Limit on the resource names in the audit log line of a denied request.
 const MAX_LOGGED_NAMES: usize = 8;
 /// Interval in which the files with accounts are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Most lines about refusals in a second. The others are counted, so that nobody can fill the disk
-/// with them.
+/// Limit on the audit log lines about denied requests per second. Further denials are only counted,
+/// so that nobody can fill the disk with them.
 const LINES_PER_SECOND: u32 = 100;
 
-/// What decides who may send which request.
+/// Decides who may send which request.
 #[derive(Clone)]
 pub(crate) struct Authorizer {
-    /// The accounts of `plain_acl.yml`. Without them the users of 5.3 count.
+    /// The accounts of `plain_acl.yml`. If `None`, the users of RocketMQ 5.3's ACL apply.
     plain_acl: Option<Arc<PlainAclManager>>,
     metadata: Arc<BrokerMetadata>,
     cluster_name: Arc<str>,
 }
 
 impl Authorizer {
-    /// What is configured; `None` if everybody may send everything.
+    /// Returns the broker's authorizer, or `None` if access control is off.
     pub(crate) fn of(broker: &BrokerState) -> Option<Self> {
         let is_on =
             broker.node.acl.is_some() || broker.node.settings.raw_config.authentication_enabled;
         is_on.then(|| Self::new(broker))
     }
 
-    /// For a broker that has users and an account of its own, but refuses nothing yet.
+    /// Returns an authorizer if the broker has users and credentials of its own, but does not
+    /// enforce access control yet.
     pub(crate) fn while_permissive(broker: &BrokerState) -> Option<Self> {
         let is_permissive =
             broker.node.settings.inner_client_credentials.is_some() && Self::of(broker).is_none();
@@ -112,7 +115,7 @@ impl Authorizer {
         &self.cluster_name
     }
 
-    /// The numbers of refused requests.
+    /// The counters of denied requests.
     pub(crate) fn denials(&self) -> &AclDenialCounters {
         match &self.plain_acl {
             Some(acl) => &acl.denial_counters,
@@ -120,7 +123,7 @@ impl Authorizer {
         }
     }
 
-    /// Differs from that of all accounts that were in force before.
+    /// The version of the accounts in force. It differs from all earlier versions.
     fn generation(&self) -> u64 {
         match &self.plain_acl {
             Some(acl) => acl.accounts().generation(),
@@ -128,99 +131,134 @@ impl Authorizer {
         }
     }
 
-    /// Decides about a request. The closures are called only if the decision depends on them.
+    /// Decides whether a request is allowed. The closures are called only if the decision depends
+    /// on them.
     fn authorize<'a>(
         &self,
-        request: i32,
-        from: IpAddr,
+        code: i32,
+        client_ip: IpAddr,
         user: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-        wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
+        permissions: impl FnOnce() -> RequiredAclPermissions<'a>,
     ) -> Result<(), AclAccessDenied> {
-        let wanted = || self.resolve(request, wanted());
+        let resolved = || self.resolve(code, permissions());
         match &self.plain_acl {
-            Some(acl) => acl.accounts().authorize(from, user, is_signed, wanted),
+            Some(acl) => acl
+                .accounts()
+                .authorize(client_ip, user, is_signed, resolved),
             None => self
                 .metadata
                 .users
-                .authorize(request, from, user, is_signed, wanted),
+                .authorize(code, client_ip, user, is_signed, resolved),
         }
     }
 
-    /// Replaces what a request names by the resources that permissions are given for. A retry topic
-    /// counts as the group that owns it, and as the topic that this group pops. No permission is
-    /// enough to read a topic that all others share.
+    /// Maps the resources that a request names to the resources on which permissions are granted.
+    ///
+    /// A retry topic is replaced by the group that owns it and the topic that this group pops.
+    /// Reading a [shared topic](is_shared_topic) requires a super user.
     fn resolve<'a>(
         &self,
-        request: i32,
-        mut wanted: RequiredAclPermissions<'a>,
+        code: i32,
+        mut permissions: RequiredAclPermissions<'a>,
     ) -> RequiredAclPermissions<'a> {
-        let metadata = &self.metadata;
-        let mut asking: Option<Cow<'a, str>> = None;
-        // Backwards, because a request names a group after its topics.
-        for named in std::mem::take(&mut wanted.resources).into_iter().rev() {
-            let owned = |kind, name: &str| RequestedAclResource {
-                kind,
-                name: Cow::Owned(name.to_owned()),
-                // Who may consume may also send to the retry topic.
-                actions: match named.actions {
-                    AclActionSet::PUB => AclActionSet::SUB,
-                    actions => actions,
-                },
-            };
-            let mut add_owner = |topic: &str, asking: Option<&str>| {
-                let owner = metadata.retry_topic_owner(topic, asking)?;
-                let resources = &mut wanted.resources;
-                resources.push(owned(AclResourceType::Group, owner.group));
-                resources.extend(
-                    owner
-                        .pop_topic
-                        .map(|topic| owned(AclResourceType::Topic, topic)),
-                );
-                Some(())
-            };
-            let is_replaced = match named.kind {
+        let requested_resources = std::mem::take(&mut permissions.resources);
+        let mut requesting_group: Option<Cow<'a, str>> = None;
+
+        // Iterate backwards, because a request names a group after its topics.
+        for requested in requested_resources.into_iter().rev() {
+            let is_replaced = match requested.kind {
                 AclResourceType::Topic => {
-                    add_owner(&named.name, asking.as_deref()).is_some()
-                        || self.is_open_reply_topic(request, &named.name)
+                    let is_retry_topic = self.require_retry_topic_owner(
+                        &mut permissions,
+                        &requested.name,
+                        requesting_group.as_deref(),
+                        requested.actions,
+                    );
+                    is_retry_topic || self.is_open_reply_topic(code, &requested.name)
                 }
                 AclResourceType::Group => {
-                    // A new group must not take over the retry topic of another one.
-                    if metadata.groups.find(&named.name).is_none() {
-                        add_owner(&format!("{RETRY_GROUP_TOPIC_PREFIX}{}", named.name), None);
+                    // A new group must not take over the retry topic of another group.
+                    if self.metadata.groups.find(&requested.name).is_none() {
+                        let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", requested.name);
+                        self.require_retry_topic_owner(
+                            &mut permissions,
+                            &retry_topic,
+                            None,
+                            requested.actions,
+                        );
                     }
-                    asking = Some(named.name.clone());
+                    requesting_group = Some(requested.name.clone());
                     false
                 }
                 AclResourceType::Cluster => false,
             };
             if !is_replaced {
-                wanted.resources.push(named);
+                permissions.resources.push(requested);
             }
         }
-        wanted.resources.reverse();
-        wanted.needs_super_user |= wanted.resources.iter().any(reads_shared_topic);
-        wanted
+        permissions.resources.reverse();
+
+        permissions.needs_super_user |= permissions.resources.iter().any(reads_shared_topic);
+        permissions
+    }
+
+    /// If `topic` is a retry topic with an owner, adds the owning group and the topic that this
+    /// group pops to `permissions`. Returns whether it did.
+    #[inline]
+    fn require_retry_topic_owner(
+        &self,
+        permissions: &mut RequiredAclPermissions<'_>,
+        topic: &str,
+        requesting_group: Option<&str>,
+        requested_actions: AclActionSet,
+    ) -> bool {
+        let Some(owner) = self.metadata.retry_topic_owner(topic, requesting_group) else {
+            return false;
+        };
+
+        // The permission to consume includes sending to the retry topic.
+        let actions = match requested_actions {
+            AclActionSet::PUB => AclActionSet::SUB,
+            other => other,
+        };
+        let mut require = |kind, name: &str| {
+            permissions.resources.push(RequestedAclResource {
+                kind,
+                name: Cow::Owned(name.to_owned()),
+                actions,
+            });
+        };
+
+        require(AclResourceType::Group, owner.group);
+        if let Some(pop_topic) = owner.pop_topic {
+            require(AclResourceType::Topic, pop_topic);
+        }
+        true
     }
 
     /// Every account may reply through the cluster's reply topic, as in 4.9.
-    fn is_open_reply_topic(&self, request: i32, topic: &str) -> bool {
-        matches!(
-            request,
+    fn is_open_reply_topic(&self, code: i32, topic: &str) -> bool {
+        let is_reply = matches!(
+            code,
             request_code::SEND_REPLY_MESSAGE | request_code::SEND_REPLY_MESSAGE_V2
-        ) && self.is_plain()
+        );
+        is_reply
+            && self.is_plain()
             && topic.strip_suffix("_REPLY_TOPIC") == Some(&*self.cluster_name)
     }
 
-    /// Checks who sends a request with this code (0 for a gRPC call). `is_signed` checks its
-    /// signature. `previous` is returned again if it is the same caller, which keeps its cache.
+    /// Authenticates the sender of a request with this code (0 for a gRPC call).
+    ///
+    /// `is_signed` checks the request's signature against a secret. If the caller is the same as
+    /// `previous`, that principal is returned again, so that it keeps its permission cache.
     ///
     /// # Errors
     ///
     /// If the user is unknown or the signature is wrong, unless a whitelist exempts the request.
     pub(crate) fn authenticate(
         &self,
-        request: i32,
+        code: i32,
         caller: ClaimedCallerIdentity<'_>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
         previous: Option<&Principal>,
@@ -230,32 +268,42 @@ impl Authorizer {
             address,
             user,
         } = caller;
+
         // An address in a whitelist of `plain_acl.yml` is trusted to name its account.
         let mut is_verified = self.is_plain();
-        let mut unchecked = Some(is_signed);
+        let mut unused_signature_check = Some(is_signed);
         let verify = |secret: &SigningKey| {
-            is_verified = unchecked.take().is_some_and(|is_signed| is_signed(secret));
+            is_verified = unused_signature_check
+                .take()
+                .is_some_and(|is_signed| is_signed(secret));
             is_verified
         };
         self.authorize(
-            request,
+            code,
             address.ip(),
             user,
             verify,
             RequiredAclPermissions::default,
         )
-        .map_err(|denied| self.refuse(caller, request, "", denied))?;
-        if let Some(is_signed) = unchecked.filter(|_| !self.is_plain()) {
-            // The request needs no user, but may have one.
+        .map_err(|denied| self.refuse(caller, code, "", denied))?;
+
+        if !self.is_plain()
+            && let Some(is_signed) = unused_signature_check
+        {
+            // The request needs no user, so its signature has not been checked, but it may name
+            // one.
             is_verified = self.metadata.users.authenticate(user, is_signed).is_ok();
         }
-        let user = user.filter(|name| is_verified && !name.is_empty());
-        let is_same = |known: &&Principal| {
-            known.address == address && known.user() == user && known.has_current_quota()
+
+        let verified_user = user.filter(|name| is_verified && !name.is_empty());
+        let is_same = |principal: &&Principal| {
+            principal.address == address
+                && principal.user() == verified_user
+                && principal.has_current_quota()
         };
         Ok(match previous.filter(is_same) {
-            Some(known) => known.clone(),
-            None => self.principal(protocol, address, user),
+            Some(principal) => principal.clone(),
+            None => self.principal(protocol, address, verified_user),
         })
     }
 
@@ -284,12 +332,12 @@ impl Authorizer {
         self.metadata.users.find(user)?.quota.clone()
     }
 
-    /// Counts and logs a refusal, and returns its response.
+    /// Counts and logs a denial, and returns the error to respond with.
     #[cold]
     fn refuse(
         &self,
         caller: ClaimedCallerIdentity<'_>,
-        request: i32,
+        refused_code: i32,
         named: &str,
         denied: AclAccessDenied,
     ) -> RequestError {
@@ -307,14 +355,14 @@ impl Authorizer {
             ),
             ..RequestError::new(code, denied.to_string())
         };
-        let what = match request {
+        let what = match refused_code {
             0 => "gRPC",
-            _ => request_code::name(request),
+            _ => request_code::name(refused_code),
         };
         audit(
             caller.address,
             caller.user,
-            (what, request),
+            (what, refused_code),
             named,
             &Err(denied),
         );
@@ -341,11 +389,11 @@ pub(crate) fn is_shared_topic(name: &str) -> bool {
 pub(crate) enum ClientProtocol {
     Remoting,
     Grpc,
-    /// From another broker, which has got it over either.
+    /// Forwarded by another broker, which received it over remoting or gRPC.
     Forwarded,
 }
 
-/// Who a request says that it comes from.
+/// The identity that a request claims, before it is verified.
 #[derive(Clone, Copy)]
 pub(crate) struct ClaimedCallerIdentity<'a> {
     pub(crate) protocol: ClientProtocol,
@@ -366,10 +414,11 @@ struct AuthenticatedIdentity {
     protocol: ClientProtocol,
     /// `None` if a whitelist has exempted the request from authentication.
     user: Option<Arc<str>>,
-    /// Spares the search in the user's policies when a producer sends to one topic.
+    /// The last permission that was granted. It saves the search in the user's policies while a
+    /// producer keeps sending to one topic.
     last_permitted: Mutex<Option<LastGrantedAclPermission>>,
     quota: Option<Arc<QuotaLimiter>>,
-    /// The last [`Authorizer::generation`] in which the user is known to have this quota.
+    /// The latest [`Authorizer::generation`] in which `quota` was confirmed to be the user's quota.
     quota_checked_acl_generation: AtomicU64,
 }
 
@@ -381,10 +430,11 @@ struct LastGrantedAclPermission {
 
 /// A decoded request that says which permissions it needs.
 pub(crate) trait AccessControlledRequest {
-    /// Its remoting code. Whitelists and the audit log name the request by it, in both protocols.
+    /// The request's remoting code. Whitelists and the audit log identify the request by this code,
+    /// in both protocols.
     fn code(&self) -> i32;
 
-    /// The topics and groups that it uses.
+    /// The topics and groups that the request uses.
     fn resources(&self) -> AclResources<'_>;
 }
 
@@ -421,7 +471,7 @@ impl Principal {
         }
     }
 
-    /// The user who has registered a client.
+    /// Returns the principal of the user who registered `client`.
     pub(crate) fn of_client(authorizer: Option<&Authorizer>, client: &ClientChannelInfo) -> Self {
         authorizer.map_or(Self::unrestricted(client.peer), |authorizer| {
             authorizer.principal(
@@ -442,8 +492,8 @@ impl Principal {
         self.identity.as_ref()?.user.as_deref()
     }
 
-    /// Whether the marks of a forwarded request count: with access control, only if a broker has
-    /// signed for this client.
+    /// Whether a request's forwarding marks are trusted. With access control, they are only if a
+    /// broker has signed the request on behalf of this client.
     pub(crate) fn may_be_forwarded(&self) -> bool {
         let identity = self.identity.as_ref();
         identity.is_none_or(|identity| identity.protocol == ClientProtocol::Forwarded)
@@ -454,27 +504,28 @@ impl Principal {
         self.identity.as_ref()?.quota.as_ref()
     }
 
+    /// Whether the user's quota is still the one that this principal holds.
     fn has_current_quota(&self) -> bool {
         let Some(identity) = &self.identity else {
             return true;
         };
+
         let generation = identity.authorizer.generation();
-        if identity
-            .quota_checked_acl_generation
-            .load(Ordering::Relaxed)
-            != generation
-        {
-            let current = identity.authorizer.quota_of(self.user());
-            if current.as_ref().map(Arc::as_ptr) != self.quota().map(Arc::as_ptr) {
-                return false;
-            }
-            identity
-                .quota_checked_acl_generation
-                .store(generation, Ordering::Relaxed);
+        let checked_generation = &identity.quota_checked_acl_generation;
+        if checked_generation.load(Ordering::Relaxed) == generation {
+            return true;
         }
+
+        let current_quota = identity.authorizer.quota_of(self.user());
+        if current_quota.as_ref().map(Arc::as_ptr) != self.quota().map(Arc::as_ptr) {
+            return false;
+        }
+        checked_generation.store(generation, Ordering::Relaxed);
         true
     }
 
+    /// Checks that this principal may send `request`, and marks the request as authorized.
+    ///
     /// # Errors
     ///
     /// If a permission is missing. The refusal is counted and logged.
@@ -492,34 +543,40 @@ impl Principal {
         })
     }
 
+    /// Checks the permissions for `resources`. The result for a single ordinary topic is cached.
     fn check_resources(
         &self,
         identity: &AuthenticatedIdentity,
         code: i32,
         resources: &[RequestedAclResource<'_>],
     ) -> Result<(), RequestError> {
-        let named = || names_of(resources);
-        // Who owns a group's name or a retry topic changes without a new generation.
-        let is_stable = |one: &RequestedAclResource<'_>| {
-            one.kind == AclResourceType::Topic && !one.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+        let describe = || names_of(resources);
+
+        // The owner of a group name or retry topic can change without a new generation, so a
+        // decision about them must not be cached.
+        let is_stable = |requested: &RequestedAclResource<'_>| {
+            requested.kind == AclResourceType::Topic
+                && !requested.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
         };
-        let only = match resources {
+        let topic = match resources {
             // The cache is outside the memory budget, so it keeps no name that a topic cannot have.
-            [only] if is_stable(only) && only.name.len() <= MAX_RETRY_TOPIC_BYTES => only,
-            _ => return self.check(code, || wanting(resources), named),
+            [topic] if is_stable(topic) && topic.name.len() <= MAX_RETRY_TOPIC_BYTES => topic,
+            _ => return self.check(code, || wanting(resources), describe),
         };
+
         let generation_and_code = (identity.authorizer.generation(), code);
-        let mut last = identity.last_permitted.lock();
-        let is_same = |last: &LastGrantedAclPermission| {
-            last.acl_generation_and_request_code == generation_and_code && last.resource == *only
+        let mut cached = identity.last_permitted.lock();
+        let is_same = |cached: &LastGrantedAclPermission| {
+            cached.acl_generation_and_request_code == generation_and_code
+                && cached.resource == *topic
         };
-        if !last.as_ref().is_some_and(is_same) {
-            self.check(code, || wanting(resources), named)?;
+        if !cached.as_ref().is_some_and(is_same) {
+            self.check(code, || wanting(resources), describe)?;
             let resource = RequestedAclResource {
-                name: Cow::Owned(only.name.to_string()),
-                ..*only
+                name: Cow::Owned(topic.name.to_string()),
+                ..*topic
             };
-            *last = Some(LastGrantedAclPermission {
+            *cached = Some(LastGrantedAclPermission {
                 acl_generation_and_request_code: generation_and_code,
                 resource,
             });
@@ -527,26 +584,26 @@ impl Principal {
         Ok(())
     }
 
-    /// Decides about a request that has no type. `named` returns what the audit log says that a
-    /// refused request was about.
+    /// Checks the permissions of a request that has no [`AccessControlledRequest`] type. If it is
+    /// denied, `describe` returns what the audit log records as its subject.
     pub(crate) fn check<'a>(
         &self,
         code: i32,
-        wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
-        named: impl FnOnce() -> String,
+        permissions: impl FnOnce() -> RequiredAclPermissions<'a>,
+        describe: impl FnOnce() -> String,
     ) -> Result<(), RequestError> {
         let Some(identity) = &self.identity else {
             return Ok(());
         };
-        let decided = self.decide(code, wanted);
-        decided.map_err(|denied| self.refuse(identity, code, &named(), denied))
+        self.decide(code, permissions)
+            .map_err(|denied| self.refuse(identity, code, &describe(), denied))
     }
 
     fn refuse(
         &self,
         identity: &AuthenticatedIdentity,
         code: i32,
-        named: &str,
+        subject: &str,
         denied: AclAccessDenied,
     ) -> RequestError {
         let caller = ClaimedCallerIdentity {
@@ -554,7 +611,7 @@ impl Principal {
             address: self.address,
             user: self.user(),
         };
-        identity.authorizer.refuse(caller, code, named, denied)
+        identity.authorizer.refuse(caller, code, subject, denied)
     }
 
     /// Whether a request with this code could use the resource. No refusal is counted.
@@ -566,20 +623,20 @@ impl Principal {
     fn decide<'a>(
         &self,
         code: i32,
-        wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
+        permissions: impl FnOnce() -> RequiredAclPermissions<'a>,
     ) -> Result<(), AclAccessDenied> {
         let Some(identity) = &self.identity else {
             return Ok(());
         };
-        let from = self.address.ip();
+        let client_ip = self.address.ip();
         let user = self.user();
         identity
             .authorizer
-            .authorize(code, from, user, |_| true, wanted)
+            .authorize(code, client_ip, user, |_| true, permissions)
     }
 
-    /// Decides about the topic of a stored message, which a request names only by its position. The
-    /// refusal does not tell the client which topic that is.
+    /// Checks the permission for the topic of a stored message, which a request names only by its
+    /// position. A denial does not reveal the topic to the client.
     pub(crate) fn check_stored(
         &self,
         code: i32,
@@ -600,9 +657,11 @@ impl Principal {
             })
     }
 
-    /// Reads the record at a position of the log for a request with this code, which needs one of
-    /// `actions` on its topic, or on a light queue that has it. `group` is the consumer group that
-    /// the request names. Returns `None` if no record begins there. May read from disk.
+    /// Reads the record at a log position, on behalf of a request with this code.
+    ///
+    /// The request needs one of `actions` on the record's topic, or on a light queue that contains
+    /// the record. `group` is the consumer group that the request names. Returns `None` if no
+    /// record begins at `position`. May read from disk.
     pub(crate) fn read_message(
         &self,
         broker: &BrokerState,
@@ -610,25 +669,34 @@ impl Principal {
         group: Option<&str>,
         position: i64,
     ) -> Result<Option<Bytes>, RequestError> {
-        let position = u64::try_from(position).ok();
-        let Some(bytes) = position.map_or(Ok(None), |at| broker.store.record_at(at))? else {
+        let Ok(phy_offset) = u64::try_from(position) else {
+            return Ok(None);
+        };
+        let Some(bytes) = broker.store.record_at(phy_offset)? else {
             return Ok(None);
         };
         let Ok(record) = MessageRecordView::parse(&bytes) else {
             return Ok(None);
         };
-        let others = record.property(lite::QUEUES_PROPERTY).unwrap_or_default();
-        let others = String::from_utf8_lossy(others);
-        let permits =
-            |name: &str| self.may(code, resource(AclResourceType::Topic, name.into(), actions));
-        // A message that waits is not yet for consumers, but tools may look at it.
+
+        // A message that waits for its real topic is withheld from consumers, but tools may read it.
         let is_waiting = WAITING_TOPICS.contains(&&*record.topic_str());
         let is_withheld = is_waiting && actions == AclActionSet::SUB;
-        if is_withheld || !store::light_queues(&others).any(|(_, name)| permits(name)) {
-            let target = record
-                .property(property::REAL_TOPIC)
-                .filter(|_| is_waiting && !is_withheld);
-            let topic = String::from_utf8_lossy(target.unwrap_or(record.topic));
+
+        let queue_list =
+            String::from_utf8_lossy(record.property(lite::QUEUES_PROPERTY).unwrap_or_default());
+        let permits =
+            |name: &str| self.may(code, resource(AclResourceType::Topic, name.into(), actions));
+        let is_allowed_by_light_queue =
+            !is_withheld && store::light_queues(&queue_list).any(|(_, name)| permits(name));
+
+        if !is_allowed_by_light_queue {
+            let real_topic = if is_waiting && !is_withheld {
+                record.property(property::REAL_TOPIC)
+            } else {
+                None
+            };
+            let topic = String::from_utf8_lossy(real_topic.unwrap_or(record.topic));
             let mut resources = AclResources::new();
             resources.push(resource(AclResourceType::Topic, topic, actions));
             resources.extend(group.map(joined));
@@ -642,33 +710,35 @@ impl Principal {
         name_client(request, self.address, self.user())
     }
 
-    /// The client for which this principal has forwarded a request.
+    /// Returns the principal of the client on whose behalf this principal has forwarded a request.
     ///
     /// # Errors
     ///
-    /// Unless this principal may send the requests between brokers.
+    /// Fails unless this principal may send broker-to-broker requests.
     pub(crate) fn delegate(&self, address: &str, user: Option<&str>) -> Result<Self, RequestError> {
         let Some(identity) = &self.identity else {
             return Ok(self.clone());
         };
+
         let as_broker = || RequiredAclPermissions {
             needs_admin: true,
             needs_super_user: true,
             ..RequiredAclPermissions::default()
         };
         let authorizer = &identity.authorizer;
-        let from = self.address;
+        let broker_address = self.address;
         // Neither a whitelist of request codes nor `authorizationEnabled=false` exempts from this.
-        let decided = if authorizer.is_plain() {
+        let decision = if authorizer.is_plain() {
             self.decide(0, as_broker)
         } else {
             let account = authorizer
                 .metadata
                 .users
                 .authenticate(self.user(), |_| true);
-            account.and_then(|account| account.authorize(from.ip(), &as_broker()))
+            account.and_then(|account| account.authorize(broker_address.ip(), &as_broker()))
         };
-        decided.map_err(|denied| self.refuse(identity, 0, "a forwarded request", denied))?;
+        decision.map_err(|denied| self.refuse(identity, 0, "a forwarded request", denied))?;
+
         let address = address.parse().map_err(|_| {
             RequestError::system_error(format!("{PRINCIPAL_ADDRESS} is no socket address"))
         })?;
@@ -677,8 +747,8 @@ impl Principal {
     }
 }
 
-/// Adds a client to a request that is forwarded to another broker. It replaces what the client has
-/// said about itself.
+/// Adds a client's address and user to a request that is forwarded to another broker. They replace
+/// any values that the client has set itself.
 pub(crate) fn name_client(
     request: RemotingCommand,
     address: SocketAddr,
@@ -689,7 +759,7 @@ pub(crate) fn name_client(
         .with_ext(PRINCIPAL_USER, user.unwrap_or_default())
 }
 
-/// A request that needs these resources and nothing else.
+/// Returns the permissions of a request that needs these resources and nothing else.
 pub(crate) fn wanting<'a>(resources: &[RequestedAclResource<'a>]) -> RequiredAclPermissions<'a> {
     RequiredAclPermissions {
         resources: resources.into(),
@@ -697,37 +767,39 @@ pub(crate) fn wanting<'a>(resources: &[RequestedAclResource<'a>]) -> RequiredAcl
     }
 }
 
-/// The first names of a refused request, for the audit log.
+/// Lists the first resource names of a denied request, for the audit log.
 pub(crate) fn names_of(resources: &[RequestedAclResource<'_>]) -> String {
-    let first = resources.iter().take(MAX_LOGGED_NAMES);
-    first
-        .map(|one| quoted(&one.name))
+    resources
+        .iter()
+        .take(MAX_LOGGED_NAMES)
+        .map(|resource| quoted(&resource.name))
         .collect::<Vec<_>>()
         .join(",")
 }
 
-/// What a producer needs for a topic.
+/// The permission that a producer needs to send to a topic.
 pub(crate) fn published(topic: &str) -> RequestedAclResource<'_> {
     resource(AclResourceType::Topic, topic.into(), AclActionSet::PUB)
 }
 
-/// What a tool needs to look at a topic.
+/// The permission that a tool needs to inspect a topic.
 pub(crate) fn inspected(topic: &str) -> RequestedAclResource<'_> {
     resource(AclResourceType::Topic, topic.into(), AclActionSet::GET)
 }
 
-/// What a consumer needs for its group.
+/// The permission that a consumer needs to join a group.
 pub(crate) fn joined(group: &str) -> RequestedAclResource<'_> {
     resource(AclResourceType::Group, group.into(), AclActionSet::SUB)
 }
 
-/// What a consumer needs to read a topic in a group.
+/// The permissions that a consumer needs to read a topic in a group.
 pub(crate) fn consumed<'a>(group: &'a str, topic: &'a str) -> AclResources<'a> {
     let topic = resource(AclResourceType::Topic, topic.into(), AclActionSet::SUB);
     smallvec![topic, joined(group)]
 }
 
-/// A topic or group as a request names it. The queue of a lite topic counts as its parent.
+/// Builds the resource for a topic or group that a request names. The queue of a lite topic is
+/// treated as its parent topic.
 pub(crate) fn resource(
     kind: AclResourceType,
     name: Cow<'_, str>,
@@ -744,50 +816,65 @@ pub(crate) fn resource(
     }
 }
 
-/// Limits the lines about refusals.
+/// Rate-limits the audit log lines about denied requests.
 struct AclDenialLogThrottle {
     window_start: Instant,
     logged_lines: u32,
     suppressed_lines: u64,
 }
 
-/// Writes who did what from where, and whether it was allowed.
+impl AclDenialLogThrottle {
+    /// Returns `None` if a line must be suppressed now. Otherwise returns how many lines were
+    /// suppressed since the last one that was logged.
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        if now.duration_since(self.window_start) >= Duration::from_secs(1) {
+            self.window_start = now;
+            self.logged_lines = 0;
+        }
+        if self.logged_lines >= LINES_PER_SECOND {
+            self.suppressed_lines += 1;
+            return None;
+        }
+
+        self.logged_lines += 1;
+        Some(std::mem::take(&mut self.suppressed_lines))
+    }
+}
+
+/// Writes an audit log line: who did what from where, and whether it was allowed.
 pub(crate) fn audit(
     from: SocketAddr,
     user: Option<&str>,
     (what, request): (&str, i32),
-    named: &str,
-    decided: &Result<(), AclAccessDenied>,
+    subject: &str,
+    decision: &Result<(), AclAccessDenied>,
 ) {
-    static LINES: Mutex<Option<AclDenialLogThrottle>> = Mutex::new(None);
+    static THROTTLE: Mutex<Option<AclDenialLogThrottle>> = Mutex::new(None);
+
     let user = user.unwrap_or("-");
-    let Err(denied) = decided else {
-        return tracing::info!(user, %from, what, code = request, on = named, "audit: allowed");
+    let Err(denied) = decision else {
+        return tracing::info!(user, %from, what, code = request, on = subject, "audit: allowed");
     };
+
     let now = Instant::now();
-    let left_out = {
-        let mut lines = LINES.lock();
-        let lines = lines.get_or_insert(AclDenialLogThrottle {
+    let admission = THROTTLE
+        .lock()
+        .get_or_insert(AclDenialLogThrottle {
             window_start: now,
             logged_lines: 0,
             suppressed_lines: 0,
-        });
-        if now.duration_since(lines.window_start) >= Duration::from_secs(1) {
-            (lines.window_start, lines.logged_lines) = (now, 0);
-        }
-        if lines.logged_lines >= LINES_PER_SECOND {
-            lines.suppressed_lines += 1;
-            return;
-        }
-        lines.logged_lines += 1;
-        std::mem::take(&mut lines.suppressed_lines)
+        })
+        .admit(now);
+    let Some(left_out) = admission else {
+        return;
     };
+
     tracing::warn!(
         user = quoted(user),
         %from,
         what,
         code = request,
-        on = quoted(named),
+        on = quoted(subject),
         known_user = !matches!(denied, AclAccessDenied::Unknown(_) | AclAccessDenied::Unsigned),
         left_out,
         "audit: refused: {denied}"
@@ -801,8 +888,9 @@ pub(crate) async fn watch_accounts(acl: Arc<PlainAclManager>, stop: Cancellation
             () = stop.cancelled() => return,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
-        let reading = Arc::clone(&acl);
-        match runtime::task::spawn_blocking(move || reading.refresh()).await {
+
+        let manager = Arc::clone(&acl);
+        match runtime::task::spawn_blocking(move || manager.refresh()).await {
             Ok(Ok(true)) => {
                 tracing::info!(
                     accounts = acl.accounts().len(),

@@ -16,11 +16,11 @@ use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
 use crate::state_log::StateLogSyncAndExportService;
 
-/// Longest time for which a write that hangs holds up all connections.
+/// The longest time for which a hanging write can hold up all connections.
 const EVENT_LOOP_WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Calls [`EventLoop::relieve`]. It has a thread of its own, because any other may wait for the
-/// same disk.
+/// Calls [`EventLoop::relieve`] periodically. It has its own thread, because any other thread may
+/// be blocked on the same disk.
 struct EventLoopWatchdog {
     event_loop: EventLoop,
     signal: Arc<ServiceWakeupSignal>,
@@ -49,7 +49,8 @@ pub(crate) struct BackgroundServices {
 }
 
 impl BackgroundServices {
-    /// A broker whose store has no threads is simulated, and its services have none either.
+    /// Creates the services without starting them. In a simulation, where the store has no threads,
+    /// the services have none either.
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         let executor = if state.store.config().spawns_background_threads {
             ThreadedOrManualServiceMode::Threads(Arc::clone(&state.node.clock))
@@ -100,7 +101,7 @@ impl BackgroundServices {
     /// which then applies everything that has arrived. Blocks.
     pub(crate) fn stop(&self, stop_replication: impl FnOnce()) {
         self.stop_appending();
-        // The last batch of a former master was confirmed after its services had stopped.
+        // A former master's last batch may have been confirmed after its services had stopped.
         self.state.schedule.persist();
         stop_replication();
         self.state_log.stop();

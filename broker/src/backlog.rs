@@ -1,6 +1,7 @@
-//! The messages of a queue that a consumer group has yet to get, without those that its tag filter
-//! excludes (upstream `ConsumerLagCalculator.calculateMessageCount`). Metrics and statistics ask
-//! here. What a scale-in waits for does not, because a subscription can change.
+//! Counts a consumer group's backlog: the messages of a queue that it has yet to receive, except
+//! those that its tag filter excludes (upstream `ConsumerLagCalculator.calculateMessageCount`).
+//!
+//! Metrics and statistics use this count. A scale-in does not, because a subscription can change.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -10,22 +11,23 @@ use broker_core::client::{FilteredRunEnd, FilteredRunKey};
 use broker_core::filter::SubscriptionFilter;
 use store::{MessageFilter, ReadError};
 
-/// Most ConsumeQueue entries that are read for one backlog, as upstream's `maxConsumeQueueScan`.
+/// Limit on the ConsumeQueue entries read for one backlog, like upstream's `maxConsumeQueueScan`.
 const MAX_ENTRIES_PER_BACKLOG: i64 = 20_000;
-/// The same for a whole scrape or request: 20 MB.
+/// Limit on the ConsumeQueue entries read for a whole scrape or request: 20 MB.
 const MAX_ENTRIES: i64 = 1_000_000;
-/// A backlog gets at most this part of what is left of [`MAX_ENTRIES`], so that some is left for
-/// all others.
+/// One backlog may read the remainder of [`MAX_ENTRIES`] divided by this, so that some is left for
+/// all other backlogs.
 const SHARE_OF_REST: i64 = 50;
-/// What a backlog gets in any case. It takes no more time than a single entry.
+/// Every backlog may read this many entries, which takes no longer than reading one.
 const MIN_ENTRIES_PER_BACKLOG: i64 = 64;
 
-/// The wanted messages in a range of queue offsets.
+/// The messages in a range of queue offsets that match a group's filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Backlog {
-    /// No wanted message lies before this offset.
+    /// No matching message lies before this offset.
     pub(crate) first_offset: i64,
-    /// Estimated for a long range. Repeated scans reach its first wanted message.
+    /// The number of matching messages, which is an estimate for a long range. Repeated scans of
+    /// such a range eventually reach its first matching message.
     pub(crate) message_count: i64,
 }
 
@@ -35,7 +37,7 @@ impl Backlog {
     }
 }
 
-/// Bounds the work of one scrape or request.
+/// Counts backlogs, and bounds the total work for one scrape or request.
 pub(crate) struct BacklogScanner<'a> {
     broker: &'a BrokerState,
     remaining_entries: Cell<i64>,
@@ -49,84 +51,99 @@ impl<'a> BacklogScanner<'a> {
         }
     }
 
-    /// The tags to which the connected members of a group subscribe. Without members, and for
-    /// SQL92, all messages count.
+    /// Returns the tag filter of a group's connected members. If the group has no members or uses
+    /// SQL92, the filter matches all messages.
     pub(crate) fn filter(&self, group: &str, topic: &str) -> SubscriptionFilter {
         let members = self.broker.clients.consumers.group(group);
         let subscription = members.and_then(|members| members.subscription(topic));
         subscription
-            .and_then(|known| crate::pull::subscription::tag_filter(self.broker, &known))
+            .and_then(|data| crate::pull::subscription::tag_filter(self.broker, &data))
             .unwrap_or(SubscriptionFilter::All)
     }
 
-    /// May read from disk.
+    /// Counts the messages in `offsets` that match `filter`. May read from disk.
     pub(crate) fn scan(
         &self,
         (topic, queue_id): (&str, i32),
         filter: &SubscriptionFilter,
         offsets: Range<i64>,
     ) -> Result<Backlog, ReadError> {
-        let (MessageFilter::Tags(hashes), false) = (filter.as_filter(), offsets.is_empty()) else {
-            return Ok(Backlog {
-                first_offset: offsets.start,
-                message_count: (offsets.end - offsets.start).max(0),
-            });
+        let tag_hashes = match filter.as_filter() {
+            MessageFilter::Tags(hashes) if !offsets.is_empty() => hashes,
+            _ => {
+                return Ok(Backlog {
+                    first_offset: offsets.start,
+                    message_count: (offsets.end - offsets.start).max(0),
+                });
+            }
         };
+
         let store = &self.broker.store;
         let start = store
             .min_offset(topic, queue_id)
             .clamp(offsets.start, offsets.end);
-        let allowed = (self.remaining_entries.get() / SHARE_OF_REST)
+        let max_entries = (self.remaining_entries.get() / SHARE_OF_REST)
             .clamp(MIN_ENTRIES_PER_BACKLOG, MAX_ENTRIES_PER_BACKLOG);
+
+        // Skip the run of excluded messages that an earlier scan has found, if its last entry is
+        // unchanged.
         let runs = &self.broker.clients.filtered_runs;
-        let key = FilteredRunKey::new(topic, queue_id, hashes, start);
-        let mut next = start;
+        let key = FilteredRunKey::new(topic, queue_id, tag_hashes, start);
+        let mut scan_start = start;
         if let Some(run) = runs.get(key) {
-            let last = store.query_consume_queue(topic, queue_id, run.queue_offset, 1)?;
-            if last.first().is_some_and(|entry| entry.0 == run.phy_offset) {
-                next = offsets.end.min(run.queue_offset + 1);
+            let last_excluded = store.query_consume_queue(topic, queue_id, run.queue_offset, 1)?;
+            if last_excluded
+                .first()
+                .is_some_and(|entry| entry.0 == run.phy_offset)
+            {
+                scan_start = offsets.end.min(run.queue_offset + 1);
             }
         }
-        let count = allowed.min(offsets.end - next);
+
+        let count = max_entries.min(offsets.end - scan_start);
         self.remaining_entries
             .set(self.remaining_entries.get() - count);
-        let entries = store.query_consume_queue(topic, queue_id, next, count as usize)?;
-        let is_wanted = entries.iter().map(|(_, _, tag)| hashes.contains(tag));
-        let backlog = estimate(next..offsets.end, is_wanted);
-        let excluded = &entries[..(backlog.first_offset - next) as usize];
+        let entries = store.query_consume_queue(topic, queue_id, scan_start, count as usize)?;
+        let matches = entries.iter().map(|(_, _, tag)| tag_hashes.contains(tag));
+        let backlog = estimate(scan_start..offsets.end, matches);
+
+        // If the range is too long for one scan, remember the excluded run for the next scan.
+        let excluded = &entries[..(backlog.first_offset - scan_start) as usize];
         if let Some(&(phy_offset, ..)) = excluded.last()
-            && offsets.end - start > allowed
+            && offsets.end - start > max_entries
         {
-            let end = FilteredRunEnd {
+            let run_end = FilteredRunEnd {
                 queue_offset: backlog.first_offset - 1,
                 phy_offset,
             };
-            runs.insert(key, end);
+            runs.insert(key, run_end);
         }
         Ok(backlog)
     }
 }
 
-/// `is_wanted` has a value for each of the first messages of the range.
-fn estimate(offsets: Range<i64>, is_wanted: impl Iterator<Item = bool>) -> Backlog {
-    let mut scanned = 0;
-    let mut wanted = 0;
-    let mut first = None;
-    for is_wanted in is_wanted {
-        if is_wanted {
-            first.get_or_insert(scanned);
-            wanted += 1;
+/// Extrapolates the backlog of `offsets` from a sample. `matches` says for each of the first
+/// messages of the range whether it matches the filter.
+fn estimate(offsets: Range<i64>, matches: impl Iterator<Item = bool>) -> Backlog {
+    let mut scanned_count = 0;
+    let mut match_count = 0;
+    let mut first_match = None;
+    for is_match in matches {
+        if is_match {
+            first_match.get_or_insert(scanned_count);
+            match_count += 1;
         }
-        scanned += 1;
+        scanned_count += 1;
     }
-    let rest = (offsets.end - offsets.start - scanned).max(0);
-    let share = match scanned {
+
+    let unscanned_count = (offsets.end - offsets.start - scanned_count).max(0);
+    let match_ratio = match scanned_count {
         0 => 1.0,
-        _ => wanted as f64 / scanned as f64,
+        _ => match_count as f64 / scanned_count as f64,
     };
     Backlog {
-        first_offset: offsets.start + first.unwrap_or(scanned),
-        message_count: wanted + (rest as f64 * share).ceil() as i64,
+        first_offset: offsets.start + first_match.unwrap_or(scanned_count),
+        message_count: match_count + (unscanned_count as f64 * match_ratio).ceil() as i64,
     }
 }
 

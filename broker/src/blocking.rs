@@ -6,24 +6,23 @@ use broker_core::BrokerState;
 
 use crate::request_error::{RequestError, busy};
 
-/// Runs a request on a thread that may block. It goes on if the caller stops waiting.
+/// Runs a request on a thread that may block. The work continues if the caller stops waiting.
 ///
 /// # Errors
 ///
-/// Those of `work`, and `SYSTEM_BUSY` if too many requests wait for a thread.
+/// Returns the error of `work`, or `SYSTEM_BUSY` if too many requests are waiting for a thread.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     broker: &Arc<BrokerState>,
     work: impl FnOnce(&Arc<BrokerState>) -> Result<T, RequestError> + Send + 'static,
 ) -> Result<T, RequestError> {
     let state = Arc::clone(broker);
     let (sender, result) = tokio::sync::oneshot::channel();
-    if !broker
-        .pools
-        .admin_requests
-        .run(move || drop(sender.send(work(&state))))
-    {
+    let job = move || drop(sender.send(work(&state)));
+    let is_queued = broker.pools.admin_requests.run(job);
+    if !is_queued {
         return Err(busy());
     }
+
     let failed = |_| Err(RequestError::system_error("the request has failed"));
     result.await.unwrap_or_else(failed)
 }

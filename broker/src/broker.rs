@@ -3,7 +3,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use broker_core::metadata::request_mode::MessageRequestModeManager;
 use broker_core::metadata::subscription::SubscriptionGroupManager;
 use broker_core::metadata::topic::{STATE_TOPIC, TopicConfigManager};
 use broker_core::metadata::users::AclUserManager;
-use broker_core::node::registrar::NamesrvRegistrar;
+use broker_core::node::registrar::{NamesrvRegistrar, NamesrvRegistrationWorkerInputs};
 use broker_core::node::role::ReplicaRole;
 use broker_core::node::settings::BrokerSettings;
 use broker_core::node::stats::BrokerStatsManager;
@@ -33,7 +33,7 @@ use broker_core::state_log::{
     AclUserRecordCipher, StateLog, StateLogMetadataManagers, StateLogRecordError,
 };
 use broker_core::{BrokerState, config_file};
-use config::broker::BrokerRole;
+use config::broker::{BrokerConfig, BrokerRole};
 use config::listeners::ExternalListener;
 use remoting::server::{self, ServerConfig};
 use remoting::{TlsContext, http};
@@ -54,7 +54,7 @@ use crate::http::HealthProbeState;
 use crate::master_services::MasterOnlyServices;
 use crate::processor::{self, RequestDispatcher};
 use crate::replication::dledger;
-use crate::replication::dledger::service::DLedgerHandle;
+use crate::replication::dledger::service::{DLedgerHandle, DLedgerStartupState};
 use crate::replication::ha::{self, HaService, metadata_sync};
 use crate::retention::compaction::CompactionService;
 use crate::transaction::transaction_check;
@@ -74,7 +74,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// While the disk is slow, responses to sends that wait for no flush are delayed for at most this
 /// long. Clients give up after 3 s.
 const MAX_ACK_HOLD: Duration = Duration::from_secs(1);
-/// What slaves get for the end of the log at a stop, even if one of them has used up the grace period.
+/// The minimum time that slaves get at shutdown to copy the end of the log, even if one of them has
+/// used up the grace period.
 const MIN_LAST_DRAIN: Duration = Duration::from_secs(1);
 const EXPIRE_CLIENTS_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection that leaves more output than this unread is no longer read from.
@@ -124,7 +125,7 @@ pub enum BrokerStartError {
     Thread(#[source] io::Error),
 }
 
-/// The accounts in the files of this directory, as users.
+/// Converts the plain ACL accounts in this directory into users.
 fn migrated_users(directory: &Path) -> Result<Vec<AclUser>, plain::PlainAclError> {
     let mut users = Vec::new();
     for account in plain::raw_accounts(directory)? {
@@ -139,7 +140,8 @@ fn migrated_users(directory: &Path) -> Result<Vec<AclUser>, plain::PlainAclError
     Ok(users)
 }
 
-/// The configuration of the store. If the store must be refused, no file is changed.
+/// Returns the configuration of the store, after checking that the store can be opened. If it
+/// cannot, no file is changed.
 async fn checked_store_config(
     settings: &BrokerSettings,
     tls: &Arc<TlsContext>,
@@ -164,7 +166,61 @@ async fn checked_store_config(
     Ok(config)
 }
 
+/// Reads the Raft state of a dledger member and binds its port. Tells `store_config` how far the
+/// log is committed. Returns `None` if the broker is not a dledger member.
+fn prepare_dledger(
+    settings: &BrokerSettings,
+    store_config: &mut store::StoreConfig,
+) -> Result<Option<DLedgerStartupState>, BrokerStartError> {
+    let (Some(group), Some(directory)) = (&settings.dledger, &settings.commit_log_path) else {
+        return Ok(None);
+    };
+
+    let address = SocketAddr::new(settings.bind_address, group.port);
+    let startup = dledger::service::prepare(group, directory.clone(), address)
+        .map_err(|source| BrokerStartError::Bind { address, source })?;
+    store_config.raft_log = Some(store::RaftLogOpenState {
+        committed_phy_offset: startup.committed_phy_offset,
+    });
+    Ok(Some(startup))
+}
+
+/// Opens and recovers the store, on a thread that may block.
+async fn open_store(
+    config: store::StoreConfig,
+    clock: Arc<dyn Clock>,
+    disk: Arc<dyn Disk>,
+) -> Result<Arc<MessageStore>, store::StoreError> {
+    let task =
+        runtime::task::spawn_blocking(move || MessageStore::open_with_disk(config, clock, disk));
+    match task.await {
+        Ok(result) => result,
+        Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
+    }
+}
+
+/// Saves the topics and groups with which the broker starts.
+async fn persist_metadata(state: &BrokerState) {
+    state.metadata.topics.persist();
+    state.metadata.groups.persist();
+
+    if !state.state_log.is_attached() {
+        // Wait for the files. Otherwise, after a crash, the files that another program has written
+        // would again be treated as newer than the log.
+        let writer = Arc::clone(&state.metadata.config_writer);
+        let _ = runtime::task::spawn_blocking(move || writer.flush()).await;
+    }
+}
+
+/// Warns if the store has messages of topics that `topics.json` lacks.
 fn warn_of_lost_topics(state: &BrokerState) {
+    // A slave copies topics from its master, and a dledger member may not know yet that their
+    // records are committed.
+    let settings = &state.node.settings;
+    if settings.dledger.is_some() || settings.raw_config.broker_role == BrokerRole::Slave {
+        return;
+    }
+
     let lost = state.topics_without_settings();
     if let Some(first) = lost.first() {
         tracing::warn!(
@@ -189,12 +245,12 @@ pub struct Broker {
 
 impl Broker {
     /// Opens the store, binds the ports and starts all parts. Returns when the broker serves; it
-    /// registers right after.
+    /// registers with the name servers right afterwards.
     pub async fn start(settings: BrokerSettings) -> Result<Arc<Self>, BrokerStartError> {
         Self::start_with_clock(settings, Arc::new(SystemClock)).await
     }
 
-    /// The same with another clock.
+    /// Like [`Self::start`], with another clock.
     pub async fn start_with_clock(
         settings: BrokerSettings,
         clock: Arc<dyn Clock>,
@@ -202,126 +258,140 @@ impl Broker {
         Self::start_on_disk(settings, clock, Arc::new(RealDisk)).await
     }
 
-    /// The same with other file operations, so that tests can make them fail.
+    /// Like [`Self::start_with_clock`], with other file operations, so that tests can make them
+    /// fail.
     pub async fn start_on_disk(
-        settings: BrokerSettings,
+        mut settings: BrokerSettings,
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
     ) -> Result<Arc<Self>, BrokerStartError> {
         runtime::descriptors::raise_limit();
 
-        let mut settings = settings;
         settings.resolve_advertised().await?;
         let tls = settings.tls()?;
-        let (acl, migrated) = load_accounts(&settings, &tls)?;
+        let (acl, users_to_migrate) = load_accounts(&settings, &tls)?;
         let mut store_config = checked_store_config(&settings, &tls).await?;
+
+        // Bind all ports before the store is opened, which may take long.
         let listeners = ClientPortListeners::bind(&settings)?;
         let listen_address = listeners.main_address;
-        let replication = ha::HaListener::bind(&settings, listen_address.port())
+        let ha_listener = ha::HaListener::bind(&settings, listen_address.port())
             .map_err(|(address, source)| BrokerStartError::Bind { address, source })?;
         let health = serve_probes(&settings)?;
+        let dledger_startup = prepare_dledger(&settings, &mut store_config)?;
 
-        let mut prepared = None;
-        if let (Some(group), Some(directory)) = (&settings.dledger, &settings.commit_log_path) {
-            let address = SocketAddr::new(settings.bind_address, group.port);
-            let ready = dledger::service::prepare(group, directory.clone(), address)
-                .map_err(|source| BrokerStartError::Bind { address, source })?;
-            store_config.raft_log = Some(store::RaftLogOpenState {
-                committed_phy_offset: ready.committed_phy_offset,
-            });
-            prepared = Some(ready);
+        let store = open_store(store_config, Arc::clone(&clock), disk).await?;
+        let addresses = (listen_address, ha_listener.port());
+        let (broker, registration) =
+            match Self::assemble(settings, (tls, acl), clock, &store, addresses, &health) {
+                Ok(assembled) => assembled,
+                Err(error) => {
+                    // Close the store cleanly, so that the broker that had this directory before can use it
+                    // again.
+                    let _ = runtime::task::spawn_blocking(move || store.shutdown()).await;
+                    return Err(error);
+                }
+            };
+
+        let state = &broker.state;
+        broker.health.attach(&broker.context);
+        warn_of_lost_topics(state);
+        persist_metadata(state).await;
+
+        broker
+            .start_threads(registration, ha_listener)
+            .map_err(BrokerStartError::Thread)?;
+        broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
+        if let Some(startup) = dledger_startup {
+            broker.start_dledger(startup)?;
         }
-        let store_clock = Arc::clone(&clock);
-        let opened = runtime::task::spawn_blocking(move || {
-            MessageStore::open_with_disk(store_config, store_clock, disk)
-        });
-        let opened = opened.await;
-        let store = match opened {
-            Ok(store) => store?,
-            Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
-        };
-        let opened = Arc::clone(&store);
-        let recorded = ha::ReplicaStateFiles::new(&settings).record_power_loss(&store);
-        let built = recorded
-            .map_err(BrokerStartError::ReplicaStateFiles)
-            .and_then(|()| {
-                let access = (tls, acl);
-                let ha_port = replication.port();
-                let addresses = (listen_address, ha_port);
-                let on_damage = OnDamagedStateLog::UseFiles;
-                build(settings, access, clock, store, addresses, on_damage)
-            });
-        let built = built.and_then(|(state, registration)| {
-            let failover = ha::ControllerModeFailoverService::prepare(&state)
-                .map_err(BrokerStartError::ReplicaStateFiles)?;
-            Ok((state, registration, failover))
-        });
-        let (state, registration, failover) = match built {
-            Ok(built) => built,
-            Err(error) => {
-                // Closes the store in an orderly way, so that the broker that had this directory
-                // before can use it again.
-                let _ = runtime::task::spawn_blocking(move || opened.shutdown()).await;
-                return Err(error);
-            }
-        };
+        broker.add_missing_users(users_to_migrate);
+        broker.spawn(crate::placement::run(
+            Arc::clone(state),
+            broker.stop.clone(),
+        ));
+
+        broker.serve_clients(listeners);
+        broker.spawn_periodic_tasks();
+        state.node.enter(BrokerLifecyclePhase::Running);
+        Ok(broker)
+    }
+
+    /// Builds a broker around its opened store, without starting its services. Also returns what
+    /// the registration thread needs.
+    fn assemble(
+        settings: BrokerSettings,
+        access: (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
+        clock: Arc<dyn Clock>,
+        store: &Arc<MessageStore>,
+        addresses: (SocketAddr, u16),
+        health: &Arc<HealthProbeState>,
+    ) -> Result<(Arc<Self>, NamesrvRegistrationWorkerInputs), BrokerStartError> {
+        ha::ReplicaStateFiles::new(&settings)
+            .record_power_loss(store)
+            .map_err(BrokerStartError::ReplicaStateFiles)?;
+
+        let on_damage = OnDamagedStateLog::UseFiles;
+        let (state, registration) = build(
+            settings,
+            access,
+            clock,
+            Arc::clone(store),
+            addresses,
+            on_damage,
+        )?;
+        let failover = ha::ControllerModeFailoverService::prepare(&state)
+            .map_err(BrokerStartError::ReplicaStateFiles)?;
+
         let broker = Arc::new(Self {
             context: BrokerContext::new(&state),
             ha: Arc::new(HaService::new(failover)),
-            health,
+            health: Arc::clone(health),
             stop: CancellationToken::new(),
             background: BackgroundServices::new(&state),
             tasks: Mutex::default(),
             threads: Mutex::default(),
             state,
         });
-        let state = &broker.state;
-        broker.health.attach(&broker.context);
-        // A slave copies topics from its master, and a dledger member may not know yet that their
-        // records are committed.
-        if state.node.settings.dledger.is_none()
-            && state.node.settings.raw_config.broker_role != BrokerRole::Slave
-        {
-            warn_of_lost_topics(state);
-        }
-        state.metadata.topics.persist();
-        state.metadata.groups.persist();
-        if !state.state_log.is_attached() {
-            // After a crash, files of another program would count as newer than the log again.
-            let writer = Arc::clone(&state.metadata.config_writer);
-            let _ = runtime::task::spawn_blocking(move || writer.flush()).await;
-        }
-        let thread = registration::start(registration, state).map_err(BrokerStartError::Thread)?;
-        broker.threads.lock().push(thread);
-        start_background_services(state, &broker.background, &broker.ha)
-            .map_err(BrokerStartError::Thread)?;
-        ha::start(state, &broker.ha, replication).map_err(BrokerStartError::Thread)?;
-        let thread =
-            metadata_sync::start(state, broker.stop.clone()).map_err(BrokerStartError::Thread)?;
-        broker.threads.lock().push(thread);
-        broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
-        if let (Some(prepared), Some(group)) = (prepared, state.node.settings.dledger.clone()) {
-            let group =
-                DLedgerHandle::start(state, prepared, group).map_err(BrokerStartError::Group)?;
-            let _ = broker.context.dledger.set(group);
-            let context = Arc::clone(&broker.context);
-            let stop = broker.stop.clone();
-            broker.spawn(async move {
-                if let Some(group) = context.dledger.get() {
-                    stop.run_until_cancelled(group.watch_registration(&context.state))
-                        .await;
-                }
-            });
-        }
-        broker.add_missing_users(migrated);
-        broker.spawn(crate::placement::run(
-            Arc::clone(state),
-            broker.stop.clone(),
-        ));
-        broker.serve_clients(listeners);
-        broker.spawn_periodic_tasks();
-        state.node.enter(BrokerLifecyclePhase::Running);
-        Ok(broker)
+        Ok((broker, registration))
+    }
+
+    /// Starts registration, the background services, replication and metadata synchronization.
+    fn start_threads(
+        &self,
+        registration: NamesrvRegistrationWorkerInputs,
+        ha_listener: ha::HaListener,
+    ) -> io::Result<()> {
+        let state = &self.state;
+        let registration_thread = registration::start(registration, state)?;
+        self.threads.lock().push(registration_thread);
+
+        start_background_services(state, &self.background, &self.ha)?;
+        ha::start(state, &self.ha, ha_listener)?;
+
+        let metadata_sync_thread = metadata_sync::start(state, self.stop.clone())?;
+        self.threads.lock().push(metadata_sync_thread);
+        Ok(())
+    }
+
+    /// Starts this broker's member of its dledger group.
+    fn start_dledger(&self, startup: DLedgerStartupState) -> Result<(), BrokerStartError> {
+        let Some(config) = self.state.node.settings.dledger.clone() else {
+            return Ok(());
+        };
+        let handle =
+            DLedgerHandle::start(&self.state, startup, config).map_err(BrokerStartError::Group)?;
+        let _ = self.context.dledger.set(handle);
+
+        let context = Arc::clone(&self.context);
+        let stop = self.stop.clone();
+        self.spawn(async move {
+            if let Some(group) = context.dledger.get() {
+                stop.run_until_cancelled(group.watch_registration(&context.state))
+                    .await;
+            }
+        });
+        Ok(())
     }
 
     /// Accepts connections, and reloads certificates and accounts when their files change.
@@ -357,11 +427,13 @@ impl Broker {
         http::HealthCheck::metrics(&*self.health)
     }
 
-    /// Creates those of these users that do not exist. Only a master can do this. Another broker
-    /// waits until it is master, or until it has the users of the master.
+    /// Creates the `users` that do not exist yet. Only a master can do this, so another broker
+    /// keeps trying until it is master or has received the master's users.
     fn add_missing_users(&self, users: Vec<AclUser>) {
         let state = Arc::clone(&self.state);
-        let add = move || {
+
+        // Returns whether nothing is left to do.
+        let try_add = move || {
             let manager = &state.metadata.users;
             if users
                 .iter()
@@ -372,16 +444,18 @@ impl Broker {
             if state.node.role.current().role != ReplicaRole::Master {
                 return false;
             }
-            let added = manager.add_missing(users.clone());
-            match &added {
+
+            let result = manager.add_missing(users.clone());
+            match &result {
                 Ok(count) => tracing::info!(count, "made users of the accounts in plain_acl.yml"),
                 Err(error) => {
                     tracing::warn!(%error, "cannot make users of the accounts in plain_acl.yml; will try again");
                 }
             }
-            added.is_ok()
+            result.is_ok()
         };
-        if add() {
+
+        if try_add() {
             return;
         }
         let stop = self.stop.clone();
@@ -389,27 +463,35 @@ impl Broker {
             loop {
                 tokio::select! {
                     () = stop.cancelled() => return,
-                    () = tokio::time::sleep(TICK) => if add() { return },
+                    () = tokio::time::sleep(TICK) => if try_add() { return },
                 }
             }
         });
     }
 
+    /// Spawns the remoting server for one port.
     fn serve(&self, port: RemotingPort) {
         let listener = port.listener;
-        let fast = port.is_vip_channel;
-        let raw = &self.state.node.settings.raw_config;
+        let is_vip_channel = port.is_vip_channel;
+        let raw_config = &self.state.node.settings.raw_config;
         let memory = &self.state.node.memory;
         let authorizer = Authorizer::of(&self.state);
+
+        let readiness = if is_vip_channel {
+            None
+        } else {
+            self.state.node.settings.readiness.clone()
+        };
         let defaults = ServerConfig::default();
         let config = ServerConfig {
-            max_connections: usize::try_from(raw.max_connections).unwrap_or(1),
+            max_connections: usize::try_from(raw_config.max_connections).unwrap_or(1),
             is_server_request: Some(processor::is_server_request),
             idle_timeout: Duration::from_secs(
-                u64::try_from(raw.server_channel_max_idle_time_seconds).unwrap_or(120),
+                u64::try_from(raw_config.server_channel_max_idle_time_seconds).unwrap_or(120),
             ),
             outbox_backpressure_bytes: OUTBOX_LIMIT,
-            // What the budget has granted never closes a connection.
+            // Responses that the memory budget has admitted must never exceed this limit, which
+            // closes the connection.
             outbox_hard_limit_bytes: defaults
                 .outbox_hard_limit_bytes
                 .max(2 * memory.responses.limit()),
@@ -419,18 +501,19 @@ impl Broker {
             tls: Some(Arc::clone(&self.state.node.tls)),
             requires_tls: port.requires_tls,
             proxy_protocol: Some(self.state.node.settings.trusted_proxies.clone()),
-            readiness: self.state.node.settings.readiness.clone().filter(|_| !fast),
+            readiness,
             ..defaults
         };
+
         let service = Arc::new(RequestDispatcher {
             broker_context: Arc::clone(&self.context),
             authorizer,
-            is_vip_channel: fast,
+            is_vip_channel,
         });
         let stop = self.stop.clone();
         self.spawn(async move {
             if let Err(error) = server::serve(listener, config, service, stop).await {
-                tracing::error!(%error, fast, "stopped listening");
+                tracing::error!(%error, fast = is_vip_channel, "stopped listening");
             }
         });
     }
@@ -440,59 +523,8 @@ impl Broker {
     }
 
     fn spawn_periodic_tasks(&self) {
-        let broker = Arc::clone(&self.state);
-        let stop = self.stop.clone();
-        self.spawn(async move {
-            loop {
-                tokio::select! {
-                    () = stop.cancelled() => return,
-                    () = broker.suspended_polls.next_deadline() => {}
-                }
-                let expired = broker.suspended_polls.expired(Instant::now());
-                if !expired.is_empty() {
-                    pull::resume(&broker, expired);
-                }
-            }
-        });
-        let broker = Arc::clone(&self.state);
-        let stop = self.stop.clone();
-        self.spawn(async move {
-            let mut tick = tokio::time::interval(TICK);
-            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-            let mut clients_expired = Instant::now();
-            loop {
-                tokio::select! {
-                    () = stop.cancelled() => return,
-                    _ = tick.tick() => {}
-                }
-                let now = Instant::now();
-                let config = broker.node.config();
-                let clock = &broker.node.clock;
-                let today = local_day(clock.now_ms());
-                broker.node.stats.tick(clock.monotonic(), today);
-                let timeout =
-                    Duration::from_millis(u64::try_from(config.sync_flush_timeout).unwrap_or(0));
-                if let Some(before) = now.checked_sub(timeout) {
-                    broker
-                        .pending_send_acks
-                        .expire(before, broker.reached(SendAckLevel::Replicated));
-                }
-                if let Some(before) = now.checked_sub(MAX_ACK_HOLD) {
-                    let confirm = broker.store.watermarks().confirm;
-                    let replicated = broker.replicas.replicated_position();
-                    broker
-                        .pending_send_acks
-                        .release_held(confirm, replicated, before);
-                }
-                if broker.node.memory.has_calmed_down() {
-                    runtime::task::spawn_blocking(memory::allocator::trim);
-                }
-                if now - clients_expired >= EXPIRE_CLIENTS_INTERVAL {
-                    clients_expired = now;
-                    processor::client_manage::expire_clients(&broker);
-                }
-            }
-        });
+        self.spawn(expire_polls(Arc::clone(&self.state), self.stop.clone()));
+        self.spawn(run_housekeeping(Arc::clone(&self.state), self.stop.clone()));
     }
 
     /// Refuses sends, waits for the slaves, unregisters, serves pulls for a while, and writes
@@ -503,41 +535,24 @@ impl Broker {
             return;
         }
         let deadline = Instant::now() + state.node.settings.shutdown_grace_period;
-        if self.context.dledger.get().is_some() {
-            let context = Arc::clone(&self.context);
-            let handed = runtime::task::spawn_blocking(move || {
-                forward::prepare_transfer(&context.state);
-                if let Some(group) = context.dledger.get() {
-                    group.retire(context.state.node.settings.election_timeout.duration());
-                }
-            });
-            let _ = handed.await;
-            state.clients.forwarding.end_transfer();
-        } else {
-            self.ha.retire(state, deadline).await;
-        }
+
+        // Hand over the master's role first, so that clients find a successor when this broker
+        // unregisters.
+        self.hand_over(deadline).await;
         state
             .clients
             .forwarding
             .set_last_master(state.node.is_master());
-        let mut unregistered = std::pin::pin!(state.node.registrar.stop());
-        if tokio::time::timeout_at(deadline, &mut unregistered)
-            .await
-            .is_err()
-        {
-            state
-                .node
-                .registrar
-                .state()
-                .shutdown_grace_period_ended
-                .notify_one();
-            unregistered.await;
-        }
-        let drain = state.node.settings.shutdown_drain;
-        let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
-        forward::drain(state, deadline + drain).await;
-        // Requests that wait for a slave get their responses.
-        ha::drain(state, deadline + drain).await;
+        self.unregister(deadline).await;
+
+        // Keep serving and forwarding while clients move away.
+        let drain_period = state.node.settings.shutdown_drain;
+        let drain_deadline = deadline + drain_period;
+        let _ = tokio::time::timeout(drain_period, state.node.wait_connections_closed()).await;
+        forward::drain(state, drain_deadline).await;
+        // Let the requests that wait for a slave get their responses.
+        ha::drain(state, drain_deadline).await;
+
         state.node.enter(BrokerLifecyclePhase::Stopped);
         state.pending_send_acks.give_up_replicated();
         self.stop.cancel();
@@ -545,24 +560,58 @@ impl Broker {
         for task in tasks {
             let _ = task.await;
         }
+
+        // After the last append the log no longer grows, so a slave can copy all of it.
         let broker = Arc::clone(self);
         let last_append = runtime::task::spawn_blocking(move || {
             broker.background.stop_appending();
             broker.state.state_log.tick();
         });
         let _ = last_append.await;
-        // The log does not grow any more, so a slave can have all of it.
-        let deadline = (deadline + drain).max(Instant::now() + MIN_LAST_DRAIN);
-        ha::drain(state, deadline).await;
+        let last_deadline = drain_deadline.max(Instant::now() + MIN_LAST_DRAIN);
+        ha::drain(state, last_deadline).await;
+
         let broker = Arc::clone(self);
-        let closing = runtime::task::spawn_blocking(move || broker.close());
-        let _ = closing.await;
+        let _ = runtime::task::spawn_blocking(move || broker.close()).await;
     }
 
+    /// Retires this broker from its replication group, so that another member can take over.
+    async fn hand_over(&self, deadline: Instant) {
+        if self.context.dledger.get().is_none() {
+            self.ha.retire(&self.state, deadline).await;
+            return;
+        }
+
+        let context = Arc::clone(&self.context);
+        let transfer = runtime::task::spawn_blocking(move || {
+            forward::prepare_transfer(&context.state);
+            if let Some(group) = context.dledger.get() {
+                group.retire(context.state.node.settings.election_timeout.duration());
+            }
+        });
+        let _ = transfer.await;
+        self.state.clients.forwarding.end_transfer();
+    }
+
+    /// Unregisters from the name servers. At `deadline`, the registrar is told to stop waiting.
+    async fn unregister(&self, deadline: Instant) {
+        let registrar = &self.state.node.registrar;
+        let mut unregistration = std::pin::pin!(registrar.stop());
+        let has_timed_out = tokio::time::timeout_at(deadline, &mut unregistration)
+            .await
+            .is_err();
+        if has_timed_out {
+            registrar.state().shutdown_grace_period_ended.notify_one();
+            unregistration.await;
+        }
+    }
+
+    /// Stops the remaining services, writes the metadata files and closes the store. Blocks.
     fn close(&self) {
         let BrokerState {
             metadata, store, ..
         } = &*self.state;
+
         self.background.stop(|| self.ha.stop());
         if let Some(metrics) = self.state.timer_metrics() {
             let config = self.state.node.settings.store_root.join("config");
@@ -573,6 +622,7 @@ impl Broker {
         if let Some(group) = self.context.dledger.get() {
             group.stop();
         }
+
         if self.state.node.config().export_light_queues {
             metadata.offsets.export_light_offsets();
             if let Err(error) = store.export_light_queues() {
@@ -587,6 +637,7 @@ impl Broker {
             tracing::error!("some config files could not be written");
         }
         metadata.config_writer.stop();
+
         store.shutdown();
         self.health.stop();
         for thread in std::mem::take(&mut *self.threads.lock()) {
@@ -601,35 +652,100 @@ impl std::fmt::Debug for Broker {
     }
 }
 
+/// Resumes suspended polls when their time is up, until `stop` is cancelled.
+async fn expire_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = broker.suspended_polls.next_deadline() => {}
+        }
+        let expired = broker.suspended_polls.expired(Instant::now());
+        if !expired.is_empty() {
+            pull::resume(&broker, expired);
+        }
+    }
+}
+
+/// Does the small periodic work once per [`TICK`], until `stop` is cancelled.
+async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
+    let mut tick = tokio::time::interval(TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    let mut clients_expired_at = Instant::now();
+
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            _ = tick.tick() => {}
+        }
+        let now = Instant::now();
+        let config = broker.node.config();
+
+        let clock = &broker.node.clock;
+        let today = local_day(clock.now_ms());
+        broker.node.stats.tick(clock.monotonic(), today);
+
+        // Respond to the sends that have waited too long for a flush, a slave or a slow disk.
+        let flush_timeout =
+            Duration::from_millis(u64::try_from(config.sync_flush_timeout).unwrap_or(0));
+        if let Some(cutoff) = now.checked_sub(flush_timeout) {
+            broker
+                .pending_send_acks
+                .expire(cutoff, broker.reached(SendAckLevel::Replicated));
+        }
+        if let Some(cutoff) = now.checked_sub(MAX_ACK_HOLD) {
+            let confirm_offset = broker.store.watermarks().confirm;
+            let replicated_offset = broker.replicas.replicated_position();
+            broker
+                .pending_send_acks
+                .release_held(confirm_offset, replicated_offset, cutoff);
+        }
+
+        if broker.node.memory.has_calmed_down() {
+            runtime::task::spawn_blocking(memory::allocator::trim);
+        }
+        if now - clients_expired_at >= EXPIRE_CLIENTS_INTERVAL {
+            clients_expired_at = now;
+            processor::client_manage::expire_clients(&broker);
+        }
+    }
+}
+
 /// Recovers the store of a stopped broker, and writes the JSON files in `config` from its state
 /// log. Opens no port. Blocks, and needs the context of a runtime.
 ///
 /// # Errors
 ///
-/// As a start, or if a state record is damaged or a file cannot be written.
+/// Fails for the same reasons as a start, or if a state record is damaged or a file cannot be
+/// written.
 pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStartError> {
     let access = (settings.tls()?, None);
     let address = SocketAddr::new(settings.bind_address, settings.raw_config.listen_port);
     let clock = Arc::new(SystemClock);
     let store = MessageStore::open(store_config(&settings, &settings.raw_config), clock.clone())?;
+
     let export = || {
-        let recorded = ha::ReplicaStateFiles::new(&settings).record_power_loss(&store);
-        recorded.map_err(BrokerStartError::ReplicaStateFiles)?;
+        ha::ReplicaStateFiles::new(&settings)
+            .record_power_loss(&store)
+            .map_err(BrokerStartError::ReplicaStateFiles)?;
         let store = Arc::clone(&store);
         let on_damage = OnDamagedStateLog::Fail;
         let (state, _) = build(settings, access, clock, store, (address, 0), on_damage)?;
+
         state.metadata.topics.persist();
         state.metadata.groups.persist();
         crate::state_log::export(&state);
         let is_written = state.metadata.config_writer.flush();
         is_written.then_some(()).ok_or(BrokerStartError::Export)
     };
+
+    // Close the store also if the export fails.
     let result = export();
     store.shutdown();
     result
 }
 
-/// Makes a master that need not ask anybody lead, and starts the services.
+/// Starts the background services. A broker that starts as master, without having to ask other
+/// members, takes the lead first.
 pub(crate) fn start_background_services(
     state: &Arc<BrokerState>,
     services: &BackgroundServices,
@@ -652,38 +768,42 @@ fn listen_to_store(
     ha: &Arc<HaService>,
 ) {
     let store = &state.store;
-    let weak = Arc::downgrade(state);
+
+    let weak_state = Arc::downgrade(state);
     store.on_queue_loaded(Box::new(move |queue| {
-        if let Some(state) = weak.upgrade() {
+        if let Some(state) = weak_state.upgrade() {
             let topic = queue.topic();
             let queue_id = queue.queue_id();
             let offsets = &state.metadata.offsets;
             offsets.report_queue_end(topic, queue_id, queue.end_offset());
         }
     }));
-    let weak = Arc::downgrade(state);
+
+    let weak_state = Arc::downgrade(state);
     store.on_arrival(Box::new(move |arrivals| {
-        if let Some(state) = weak.upgrade() {
+        if let Some(state) = weak_state.upgrade() {
             on_messages_arrived(&state, arrivals);
         }
     }));
-    let weak = Arc::downgrade(state);
+
+    let weak_state = Arc::downgrade(state);
     let compaction = Arc::downgrade(compaction);
     store.set_deletion_guard(Box::new(move |log| {
-        let (Some(state), Some(compaction)) = (weak.upgrade(), compaction.upgrade()) else {
+        let (Some(state), Some(compaction)) = (weak_state.upgrade(), compaction.upgrade()) else {
             return false;
         };
-        let is_free = state.schedule.can_release(log.end)
+        let can_release = state.schedule.can_release(log.end)
             && state.timers.can_release(log.clone())
             && transaction_check::can_release(&state, &log)
             && compaction.can_release(&log)
             && state.state_log.can_release(&log);
-        is_free || metadata_sync::request_release(&state, log)
+        can_release || metadata_sync::request_release(&state, log)
     }));
-    let weak = Arc::downgrade(state);
+
+    let weak_state = Arc::downgrade(state);
     let ha = Arc::downgrade(ha);
     store.on_watermark(Box::new(move |marks| {
-        if let (Some(state), Some(ha)) = (weak.upgrade(), ha.upgrade()) {
+        if let (Some(state), Some(ha)) = (weak_state.upgrade(), ha.upgrade()) {
             ha.log_moved(&state.event_loop);
             watermark_moved(&state, &marks);
         }
@@ -701,11 +821,13 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
             .metadata_sync
             .on_messages_arrived(&metadata.topics.table(), arrivals);
     }
+
     state.schedule.on_messages_arrived(arrivals);
     state.timers.on_messages_arrived(arrivals);
     state
         .lite_subscriptions
         .arrived(arrivals, &state.suspended_polls);
+
     let woken = state.suspended_polls.arrived(&state.store, arrivals);
     if woken.len() > MAX_INLINE_WAKEUPS {
         pull::resume_on_blocking_pool(state, woken);
@@ -715,15 +837,17 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
 }
 
 fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
-    // If a thread of the store calls this, it should continue to write or flush soon.
-    let elsewhere = !EventLoop::is_current() && state.pending_send_acks.waiting() > MAX_INLINE_ACKS;
-    state.watermark_moved(marks, elsewhere);
+    // A store thread should get back to writing or flushing soon, so it leaves a large number of
+    // responses to another thread.
+    let should_offload =
+        !EventLoop::is_current() && state.pending_send_acks.waiting() > MAX_INLINE_ACKS;
+    state.watermark_moved(marks, should_offload);
 }
 
 /// What [`build`] does if a state record is missing or damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnDamagedStateLog {
-    /// Goes on with the JSON files, which may lack the last changes.
+    /// Continue with the JSON files, which may lack the latest changes.
     UseFiles,
     Fail,
 }
@@ -736,94 +860,54 @@ pub(crate) fn build(
     store: Arc<MessageStore>,
     (listen_address, ha_port): (SocketAddr, u16),
     on_damage: OnDamagedStateLog,
-) -> Result<
-    (
-        Arc<BrokerState>,
-        broker_core::node::registrar::NamesrvRegistrationWorkerInputs,
-    ),
-    BrokerStartError,
-> {
-    let raw = settings.raw_config.clone();
+) -> Result<(Arc<BrokerState>, NamesrvRegistrationWorkerInputs), BrokerStartError> {
+    let raw_config = settings.raw_config.clone();
     let config_writer = Arc::new(start_config_writer(&store)?);
-    let file = |name: &str| -> PathBuf { settings.store_root.join("config").join(name) };
-    let stats = Arc::new(BrokerStatsManager::new(&raw.broker_cluster_name));
-    let (registrar, pending) = NamesrvRegistrar::new();
+    let stats = Arc::new(BrokerStatsManager::new(&raw_config.broker_cluster_name));
+    let (registrar, registration) = NamesrvRegistrar::new();
     let unlogged = Arc::<UnloggedMetadataChanges>::default();
-    let topics = Arc::new(TopicConfigManager::load(
-        file("topics.json"),
-        &raw,
-        Arc::clone(&config_writer),
-        Arc::clone(&clock),
-        registrar.clone(),
-        Arc::clone(&unlogged),
-    )?);
-    let groups = SubscriptionGroupManager::load(
-        file("subscriptionGroup.json"),
-        Arc::clone(&config_writer),
-        Arc::clone(&clock),
-        Arc::clone(&unlogged),
-    )?
-    .with_light_queues(raw.enable_lmq);
-    let users = AclUserManager::load(
-        file("users.json"),
-        settings.authentication.clone(),
-        user_cipher(&settings).is_some(),
-        Arc::clone(&config_writer),
-        Arc::clone(&clock),
-        Arc::clone(&unlogged),
-    )?;
-    let request_modes = Arc::new(MessageRequestModeManager::load(
-        file("messageRequestMode.json"),
-        Arc::clone(&config_writer),
-    )?);
-    let offsets = Arc::new(ConsumerOffsetManager::load_of_two(
-        &settings.store_root.join("config"),
-        raw.enable_lmq,
-        Arc::clone(&clock),
-    )?);
+
+    let metadata = load_metadata(&settings, config_writer, &clock, &registrar, &unlogged)?;
     let state_log = Arc::new(StateLog::new(
         Arc::clone(&store),
-        Arc::clone(&offsets),
-        Arc::clone(&request_modes),
+        Arc::clone(&metadata.offsets),
+        Arc::clone(&metadata.request_modes),
         Arc::clone(&clock),
         SocketAddr::new(settings.advertised_ip, listen_address.port()),
     ));
-    let levels = DelayLevels::new(settings.delay_levels.clone());
-    let delivery = || {
+
+    // Delay levels and timer messages each get their own deliverer.
+    let new_deliverer = || {
         let store = Arc::clone(&store);
-        let topics = Arc::clone(&topics);
+        let topics = Arc::clone(&metadata.topics);
         DueMessageDeliverer::new(store, topics, Arc::clone(&stats), Arc::clone(&state_log))
     };
     let schedule = ScheduleMessageService::load(
-        file("delayOffset.json"),
-        levels,
+        settings.store_root.join("config").join("delayOffset.json"),
+        DelayLevels::new(settings.delay_levels.clone()),
         Arc::clone(&store),
         Arc::clone(&clock),
-        delivery(),
-        Arc::clone(&config_writer),
-        raw.flush_delay_offset_interval.into(),
+        new_deliverer(),
+        Arc::clone(&metadata.config_writer),
+        raw_config.flush_delay_offset_interval.into(),
     )?
     .with_timers(
-        raw.timer_wheel_enable
-            .then_some(raw.timer_precision_ms.into()),
+        raw_config
+            .timer_wheel_enable
+            .then_some(raw_config.timer_precision_ms.into()),
     );
     let timers = TimerMessageService::new(
         settings.store_root.clone(),
-        TimerSettings {
-            enabled: raw.timer_wheel_enable,
-            precision_ms: raw.timer_precision_ms.into(),
-            roll_window_slots: raw.timer_roll_window_slot.into(),
-            timer_log_file_bytes: raw.mapped_file_size_timer_log.unsigned_abs().into(),
-            rocksdb_enabled: raw.timer_rocksdb_enable,
-        },
+        timer_settings(&raw_config),
         Arc::clone(&store),
         Arc::clone(&clock),
-        delivery(),
+        new_deliverer(),
     );
+
     let node = BrokerNode::new(BrokerNodeInitParams {
         settings,
         clock,
-        role: ha::initial_role(&raw, &store),
+        role: ha::initial_role(&raw_config, &store),
         stats,
         registrar,
         tls,
@@ -835,14 +919,6 @@ pub(crate) fn build(
     let writer = SendResponseEncoder::new(node.store_host(), &config.region_id, config.trace_on);
     let acks = PendingSendAckTable::new(writer, Arc::clone(&node.metrics))
         .with_elections(config.enable_controller_mode);
-    let metadata = BrokerMetadata {
-        topics,
-        groups: Arc::new(groups),
-        offsets,
-        request_modes,
-        users: Arc::new(users),
-        config_writer,
-    };
     let state = BrokerState::new(
         node,
         store,
@@ -852,17 +928,80 @@ pub(crate) fn build(
         Arc::new(schedule),
         Arc::new(timers),
     );
+
     system_queues::load_state_queue(&state.store)?;
     load_state_log(&state, unlogged, on_damage)?;
     system_queues::load_service_queues(&state.store)?;
-    Ok((Arc::new(state), pending))
+    Ok((Arc::new(state), registration))
+}
+
+/// Loads the topics, groups, users, request modes and offsets from the files in `config`.
+fn load_metadata(
+    settings: &BrokerSettings,
+    config_writer: Arc<ConfigFileWriter>,
+    clock: &Arc<dyn Clock>,
+    registrar: &NamesrvRegistrar,
+    unlogged: &Arc<UnloggedMetadataChanges>,
+) -> Result<BrokerMetadata, BrokerStartError> {
+    let raw_config = &settings.raw_config;
+    let directory = settings.store_root.join("config");
+
+    let topics = TopicConfigManager::load(
+        directory.join("topics.json"),
+        raw_config,
+        Arc::clone(&config_writer),
+        Arc::clone(clock),
+        registrar.clone(),
+        Arc::clone(unlogged),
+    )?;
+    let groups = SubscriptionGroupManager::load(
+        directory.join("subscriptionGroup.json"),
+        Arc::clone(&config_writer),
+        Arc::clone(clock),
+        Arc::clone(unlogged),
+    )?
+    .with_light_queues(raw_config.enable_lmq);
+    let users = AclUserManager::load(
+        directory.join("users.json"),
+        settings.authentication.clone(),
+        user_cipher(settings).is_some(),
+        Arc::clone(&config_writer),
+        Arc::clone(clock),
+        Arc::clone(unlogged),
+    )?;
+    let request_modes = MessageRequestModeManager::load(
+        directory.join("messageRequestMode.json"),
+        Arc::clone(&config_writer),
+    )?;
+    let offsets =
+        ConsumerOffsetManager::load_of_two(&directory, raw_config.enable_lmq, Arc::clone(clock))?;
+
+    Ok(BrokerMetadata {
+        topics: Arc::new(topics),
+        groups: Arc::new(groups),
+        offsets: Arc::new(offsets),
+        request_modes: Arc::new(request_modes),
+        users: Arc::new(users),
+        config_writer,
+    })
+}
+
+fn timer_settings(config: &BrokerConfig) -> TimerSettings {
+    TimerSettings {
+        enabled: config.timer_wheel_enable,
+        precision_ms: config.timer_precision_ms.into(),
+        roll_window_slots: config.timer_roll_window_slot.into(),
+        timer_log_file_bytes: config.mapped_file_size_timer_log.unsigned_abs().into(),
+        rocksdb_enabled: config.timer_rocksdb_enable,
+    }
 }
 
 fn user_cipher(settings: &BrokerSettings) -> Option<AclUserRecordCipher> {
     AclUserRecordCipher::new(settings.inner_client_credentials.as_deref()?)
 }
 
-/// A broker whose store has no threads is simulated, and has none for its files either.
+/// Starts the writer of the JSON files. In a simulation, where the store has no threads, the writer
+/// has none either.
 fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerStartError> {
     if store.config().spawns_background_threads {
         ConfigFileWriter::start().map_err(BrokerStartError::Thread)
@@ -871,7 +1010,8 @@ fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerS
     }
 }
 
-/// Replaces the state from the files by that of the log, if it has one.
+/// Replaces the metadata that was loaded from the files with that of the state log, if the log has
+/// any.
 fn load_state_log(
     state: &BrokerState,
     unlogged: Arc<UnloggedMetadataChanges>,
@@ -887,6 +1027,7 @@ fn load_state_log(
             timers.apply_peer_progress(PeerBrokerTimerProgress::logged(progress));
         }
     }));
+
     let log = &state.state_log;
     let tables = &state.metadata;
     let catch_up = || match log.catch_up() {
@@ -896,9 +1037,12 @@ fn load_state_log(
         }
         result => result,
     };
+
     let settings = &state.node.settings;
     let is_foreign = |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
-    // Apache's broker cannot have run on a Raft log, and one member's file must not overrule it.
+    // If another program has written the files, they take precedence. This does not apply to
+    // dledger: Apache's broker cannot have run on a Raft log, and one member's file must not
+    // overrule that log.
     if settings.dledger.is_none()
         && (is_foreign("topics.json")? || is_foreign("subscriptionGroup.json")?)
     {
@@ -906,6 +1050,7 @@ fn load_state_log(
         catch_up()?;
         log.detach(log.end_offset(), || {});
     }
+
     let other_credentials = settings
         .authentication
         .alternate_inner_credentials
@@ -919,8 +1064,9 @@ fn load_state_log(
         alternate_user_cipher: other_credentials.and_then(AclUserRecordCipher::new),
     });
     catch_up()?;
+
     if !log.is_attached() {
-        // From now on the file says which snapshots are newer than it.
+        // Save the offsets, so that from now on their file says which snapshots are newer than it.
         state
             .metadata
             .offsets
@@ -934,42 +1080,37 @@ struct ClientPortListeners {
     remoting: Vec<RemotingPort>,
     /// The local address of `listenPort`.
     main_address: SocketAddr,
-    /// Each with its entry of `externalListeners`, unless it is `grpcServerPort`.
+    /// The gRPC listeners, each with its entry of `externalListeners`, or `None` for
+    /// `grpcServerPort`.
     grpc: Vec<(TcpListener, Option<ExternalListener>)>,
 }
 
 struct RemotingPort {
     listener: TcpListener,
     is_vip_channel: bool,
-    /// `None`: as `tls.server.mode` says.
+    /// Whether the port requires TLS. If `None`, `tls.server.mode` decides.
     requires_tls: Option<bool>,
 }
 
 impl ClientPortListeners {
     fn bind(settings: &BrokerSettings) -> Result<Self, BrokerStartError> {
         let raw = &settings.raw_config;
-        let at = |port| SocketAddr::new(settings.bind_address, port);
+        let address_of = |port| SocketAddr::new(settings.bind_address, port);
+
         let mut remoting = Vec::new();
-        let mut bind_remoting = |port: u16, requires_tls| {
-            let (main, address) = bind(at(port))?;
-            let vip = (port != 0).then(|| bind(at(port - VIP_CHANNEL_PORT_OFFSET)));
-            let vip = vip.transpose()?.map(|(vip, _)| (vip, true));
-            let both = [(main, false)].into_iter().chain(vip);
-            remoting.extend(both.map(|(listener, is_vip_channel)| RemotingPort {
-                listener,
-                is_vip_channel,
-                requires_tls,
-            }));
-            Ok::<_, BrokerStartError>(address)
-        };
-        let main_address = bind_remoting(raw.listen_port, None)?;
+        let main_address = bind_remoting(address_of(raw.listen_port), None, &mut remoting)?;
         let mut grpc = Vec::new();
         if raw.grpc_server_port != 0 {
-            grpc.push((bind(at(raw.grpc_server_port))?.0, None));
+            grpc.push((bind(address_of(raw.grpc_server_port))?.0, None));
         }
+
         for external in &raw.external_listeners.0 {
             if external.port != 0 {
-                bind_remoting(external.port, external.requires_tls)?;
+                bind_remoting(
+                    address_of(external.port),
+                    external.requires_tls,
+                    &mut remoting,
+                )?;
             }
             if external.grpc_port == 0 {
                 continue;
@@ -981,8 +1122,12 @@ impl ClientPortListeners {
                     reason: "grpcPort needs grpcServerPort, by which brokers find each other's external addresses".to_owned(),
                 }));
             }
-            grpc.push((bind(at(external.grpc_port))?.0, Some(external.clone())));
+            grpc.push((
+                bind(address_of(external.grpc_port))?.0,
+                Some(external.clone()),
+            ));
         }
+
         Ok(Self {
             remoting,
             main_address,
@@ -991,7 +1136,34 @@ impl ClientPortListeners {
     }
 }
 
-/// Reads `plain_acl.yml`: as the accounts in force, or as users to create.
+/// Binds a remoting port and its VIP channel port, and adds them to `ports`. Port 0, which the
+/// system chooses, has no VIP channel. Returns the local address of the main port.
+fn bind_remoting(
+    address: SocketAddr,
+    requires_tls: Option<bool>,
+    ports: &mut Vec<RemotingPort>,
+) -> Result<SocketAddr, BrokerStartError> {
+    let (listener, local_address) = bind(address)?;
+    ports.push(RemotingPort {
+        listener,
+        is_vip_channel: false,
+        requires_tls,
+    });
+
+    if address.port() != 0 {
+        let vip_address = SocketAddr::new(address.ip(), address.port() - VIP_CHANNEL_PORT_OFFSET);
+        let (vip_listener, _) = bind(vip_address)?;
+        ports.push(RemotingPort {
+            listener: vip_listener,
+            is_vip_channel: true,
+            requires_tls,
+        });
+    }
+    Ok(local_address)
+}
+
+/// Reads `plain_acl.yml`. Returns its accounts if they are in force, and the users to create from
+/// them if they are being migrated.
 fn load_accounts(
     settings: &BrokerSettings,
     tls: &TlsContext,
@@ -1002,7 +1174,10 @@ fn load_accounts(
             "access control is on, but servers do not verify each other, so it protects little: set tls.enable, tls.client.authServer and tls.server.authPeers (docs/security.md)"
         );
     }
-    if raw.acl_enable && !raw.uses_plain_acl() && !raw.migrate_auth_from_v1_enabled {
+
+    let is_plain_acl_ignored =
+        raw.acl_enable && !raw.uses_plain_acl() && !raw.migrate_auth_from_v1_enabled;
+    if is_plain_acl_ignored {
         if !raw.authorization_enabled && !plain::raw_accounts(&settings.acl_dir())?.is_empty() {
             return Err(BrokerStartError::Config(config::broker::ConfigError::Refused {
                 key: "aclEnable",
@@ -1014,6 +1189,7 @@ fn load_accounts(
             "aclEnable has no effect beside authenticationEnabled=true: the accounts of plain_acl.yml cannot sign in, and permissions are checked only with authorizationEnabled=true. Set migrateAuthFromV1Enabled=true to make users of the accounts"
         );
     }
+
     let acl = if raw.uses_plain_acl() {
         Some(Arc::new(PlainAclManager::open(&settings.acl_dir())?))
     } else {
@@ -1027,6 +1203,7 @@ fn load_accounts(
     Ok((acl, migrated))
 }
 
+/// Starts the HTTP server for health probes and metrics, unless `httpPort` is 0.
 fn serve_probes(settings: &BrokerSettings) -> Result<Arc<HealthProbeState>, BrokerStartError> {
     let status = Arc::new(HealthProbeState::default());
     let http = match settings.raw_config.http_port {

@@ -29,8 +29,8 @@ const EXIT_USAGE: u8 = 2;
 /// are not deep.
 const WORKER_STACK_BYTES: usize = 1024 * 1024;
 
-/// Longest delay of the line with "boot success". What the broker waits for, a name server or a
-/// slave, may be started only after that line.
+/// Longest delay of the "boot success" line. A script may start what the broker is waiting for, a
+/// name server or a slave, only after it has seen that line.
 const BOOT_LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The RocketMQ broker.
@@ -52,8 +52,8 @@ struct BrokerArgs {
     /// Print every key with its type, default and meaning, and exit.
     #[arg(long)]
     keys: bool,
-    /// Write topics, groups and offsets from the log into their JSON files, and exit. Run it before
-    /// Apache's broker gets the store of a broker that was killed.
+    /// Write topics, groups and offsets from the log into their JSON files, and exit. If the broker
+    /// was killed, run this before you hand its store to Apache's broker.
     #[arg(long)]
     export_metadata: bool,
     /// Exit with 0 if the broker of this container is ready, or else print the reason.
@@ -69,8 +69,8 @@ struct BrokerArgs {
 
 /// Runs the broker until SIGTERM or SIGINT. `args` begins with the program's name.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let line = jvm_args::read(args, installation::variable);
-    let line = match line.and_then(|line| line.expect_script(&["mqbroker", "mqproxy"])) {
+    let parsed = jvm_args::read(args, installation::variable);
+    let line = match parsed.and_then(|line| line.expect_script(&["mqbroker", "mqproxy"])) {
         Ok(line) => line,
         Err(error) => return failed(&error.into()),
     };
@@ -85,6 +85,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             };
         }
     };
+
     if options.health_check {
         return health::check();
     }
@@ -95,6 +96,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         print!("{}", key_table());
         return ExitCode::SUCCESS;
     }
+
     init_logging();
     match run(options, &line) {
         Ok(()) => ExitCode::SUCCESS,
@@ -107,22 +109,25 @@ fn failed(error: &anyhow::Error) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Logs to the standard error, as much as `ROCKETMQ_LOG` says.
+/// Sets up logging to standard error, with the filter in `ROCKETMQ_LOG`.
 pub fn init_logging() {
     let filter = tracing_subscriber::EnvFilter::try_from_env("ROCKETMQ_LOG")
         .unwrap_or_else(|_| "info".into());
-    let plain = std::env::var_os("NO_COLOR").is_some()
+    let is_plain_text = std::env::var_os("NO_COLOR").is_some()
         || !std::io::IsTerminal::is_terminal(&std::io::stderr());
     // This fails if another server in the same process has already set up logging, which is fine.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
-        .with_ansi(!plain)
+        .with_ansi(!is_plain_text)
         .with_target(false)
         .try_init();
 }
 
-/// Loads the configuration: defaults < file < the proxy's file < environment < flags.
+/// Loads the configuration. Later sources take precedence: defaults, the file, the proxy's file,
+/// the environment, flags.
+///
+/// Also returns the hash of the file and the warnings about its keys.
 fn load(
     options: &BrokerArgs,
     line: &ParsedJavaLauncherArgs,
@@ -141,6 +146,7 @@ fn load(
         ..BrokerConfig::default()
     };
     set_defaults(&mut config);
+
     if let Some(address) = properties.variable("NAMESRV_ADDR") {
         config.set(
             ConfigValueOrigin::Environment("NAMESRV_ADDR".to_owned()),
@@ -151,6 +157,7 @@ fn load(
     for (key, value) in sample {
         config.set(ConfigValueOrigin::Flag("-c"), key, value)?;
     }
+
     let mut hash = String::new();
     let mut warnings = Vec::new();
     if let Some(path) = &options.config {
@@ -162,6 +169,8 @@ fn load(
         warnings = config.apply_file(path, &bytes)?;
     }
     proxy.apply(&mut config)?;
+
+    // System properties give the disk ratios as fractions, but the keys take percentages.
     for (name, key) in DISK_RATIOS {
         if let Some(fraction) = properties.get(name) {
             let percent = fraction
@@ -174,6 +183,7 @@ fn load(
             )?;
         }
     }
+
     config.apply_environment(|name| std::env::var(name).ok())?;
     if let Some(addresses) = &options.namesrv {
         config.set(ConfigValueOrigin::Flag("-n"), "namesrvAddr", addresses)?;
@@ -181,7 +191,7 @@ fn load(
     Ok((config, hash, warnings))
 }
 
-/// The place where a key was set, if it was.
+/// Returns where a key was set: in the environment or in the file. `None` if in neither.
 fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigValueOrigin> {
     if !config::properties::from_environment([key], |name| std::env::var(name).ok()).is_empty() {
         let variable = config::properties::environment_name(key);
@@ -192,13 +202,13 @@ fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigValueOrigin> {
     Some(ConfigValueOrigin::File(path.clone(), line))
 }
 
-/// Adds the place where the wrong value was set, if it is known.
+/// Adds to a configuration error where the rejected value was set, if that is known.
 fn with_source(error: config::broker::ConfigError, options: &BrokerArgs) -> anyhow::Error {
     let config::broker::ConfigError::Refused { key, .. } = &error else {
         return error.into();
     };
     match key_source(key, options) {
-        Some(from) => anyhow::anyhow!("{from}: {error}"),
+        Some(origin) => anyhow::anyhow!("{origin}: {error}"),
         None => error.into(),
     }
 }
@@ -209,21 +219,23 @@ fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> 
         properties.get(NAMESRV_DOMAIN).is_none() || !config.namesrv_addr.is_empty(),
         "-D{NAMESRV_DOMAIN} is not supported: set namesrvAddr"
     );
+
     let reads_accounts = config.uses_plain_acl() || config.migrate_auth_from_v1_enabled;
     for (name, default) in ACL_PATHS {
+        let is_default = properties
+            .get(name)
+            .is_none_or(|path| path.trim_matches('/') == default);
         ensure!(
-            !reads_accounts
-                || properties
-                    .get(name)
-                    .is_none_or(|path| path.trim_matches('/') == default),
+            !reads_accounts || is_default,
             "-D{name} is not supported: remove it, and set aclConfigPath to the directory that has plain_acl.yml"
         );
     }
     Ok(())
 }
 
-/// The settings of `mqbroker --enable-proxy` with this file, for a broker in another program.
-/// `set_defaults` changes what counts unless a file or the environment says otherwise.
+/// Returns the settings that `mqbroker --enable-proxy` would use with this file, for a broker
+/// embedded in another program. `set_defaults` changes the defaults, which the file and the
+/// environment still override.
 ///
 /// # Errors
 ///
@@ -261,28 +273,30 @@ fn take_sample_config(options: &mut BrokerArgs) -> Vec<(&'static str, &'static s
     keys.into()
 }
 
-/// Logs where the store is, with a warning if it ends with the container.
+/// Logs where the store is, and warns if it would be lost with the container.
 ///
 /// # Errors
 ///
-/// If this user may not write it.
+/// Fails if the current user may not write to the store.
 pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
     let root = storage::absolute(&settings.store_root);
     let log = settings
         .commit_log_path
         .as_deref()
         .map_or_else(|| root.join("commitlog"), storage::absolute);
+
     // A start as root leaves files that another user cannot write.
     for path in [&root, &log, &root.join("config"), &root.join("lock")] {
         storage::check_writable(path)?;
     }
     tracing::info!("the store is in {}", root.display());
+
     let Some(mounts) = Mounts::of_container() else {
         return Ok(());
     };
-    if let Some(lost) = [&root, &log].into_iter().find(|path| !mounts.covers(path)) {
+    if let Some(unmounted_path) = [&root, &log].into_iter().find(|path| !mounts.covers(path)) {
         let remedy = match mounts.unused_store_volume(&root) {
-            Some(volume) if *lost == root => format!(
+            Some(volume) if *unmounted_path == root => format!(
                 "The volume at {0} is not used: mount it at {1}, or set storePathRootDir={0}",
                 volume.display(),
                 root.display()
@@ -291,12 +305,13 @@ pub fn check_store(settings: &BrokerSettings) -> Result<(), UnwritablePath> {
         };
         tracing::warn!(
             "{} is in the container's own layer, so messages are lost when the container is removed. {remedy}",
-            lost.display()
+            unmounted_path.display()
         );
     }
     Ok(())
 }
 
+/// Builds the broker's settings from all sources, and prints the warnings about them.
 fn settings(
     options: &mut BrokerArgs,
     line: &ParsedJavaLauncherArgs,
@@ -309,11 +324,13 @@ fn settings(
         .or_else(|| proxy.broker_config_path.clone())
         .map(installation::resolve);
     let sample = take_sample_config(options);
+
     let options = &*options;
     let (config, hash, warnings) = load(options, line, &proxy, &sample, set_defaults)
         .map_err(|error| with_source(error, options))?;
     check_properties(&line.properties, &config)?;
     proxy.check(&config)?;
+
     if let Some(warning) = proxy.warning() {
         eprintln!("warning: {warning}");
     }
@@ -323,10 +340,12 @@ fn settings(
         }
         eprintln!("warning: {warning}");
     }
+
     let mut settings = BrokerSettings::new(config).map_err(|error| with_source(error, options))?;
     if options.print || options.print_important {
         return Ok(settings);
     }
+
     settings.config_file_hash = hash;
     settings.tls_options = line.properties.tls();
     proxy.apply_certificate(&mut settings)?;
@@ -366,6 +385,7 @@ fn export(settings: BrokerSettings) -> anyhow::Result<()> {
         "there is no store in {}: name the broker's file with -c",
         root.display()
     );
+
     let _context = runtime.enter();
     export_metadata(settings)?;
     println!(
@@ -399,10 +419,12 @@ pub fn runtime(settings: &BrokerSettings) -> anyhow::Result<tokio::runtime::Runt
 
 async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    // This comes before the long part of the start, so that an early signal also leads to an
-    // orderly stop.
+
+    // Listen for signals before the long part of the start, so that an early signal also leads to
+    // an orderly stop.
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
+
     let started = tokio::select! {
         started = Broker::start(settings) => started,
         _ = terminate.recv() => return Ok(()),
@@ -410,6 +432,7 @@ async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> 
     };
     let broker = started?;
     serve_health_check(&broker, None);
+
     let announce = async {
         wait_until_serving(&broker).await;
         println!("{}", boot_line(&broker));
@@ -424,13 +447,14 @@ async fn serve(settings: BrokerSettings, has_proxy: bool) -> anyhow::Result<()> 
         _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
         _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
     }
+
     broker.shutdown().await;
     tracing::info!("stopped");
     Ok(())
 }
 
-/// Makes the container healthy while the broker is ready. `name_server` is the address of one in
-/// this process.
+/// Serves the container's health check, which succeeds while the broker is ready. `name_server` is
+/// the address of a name server that runs in this process, if any.
 pub fn serve_health_check(broker: &Arc<Broker>, name_server: Option<String>) {
     let broker = Arc::downgrade(broker);
     health::serve(name_server, move || match broker.upgrade() {
@@ -439,7 +463,7 @@ pub fn serve_health_check(broker: &Arc<Broker>, name_server: Option<String>) {
     });
 }
 
-/// Waits until clients can find the broker. A master registers only when it takes sends.
+/// Waits until clients can find the broker. A master registers only once it accepts sends.
 async fn wait_until_serving(broker: &Broker) {
     let node = &broker.state.node;
     let config = node.config();
@@ -450,6 +474,7 @@ async fn wait_until_serving(broker: &Broker) {
     {
         return;
     }
+
     let registered = tokio::time::timeout(BOOT_LINE_TIMEOUT, node.registrar.wait_registered());
     if registered.await.is_err()
         && let Err(reason) = broker.ready()
@@ -478,12 +503,19 @@ pub fn key_table() -> String {
     use std::fmt::Write as _;
     let defaults = BrokerConfig::default();
     let mut out = String::from(
-        "# Keys of `broker.conf`\n\nPrinted by `mqbroker --keys`. An environment variable sets a key too: `brokerName` by `ROCKETMQ_BROKER_NAME`.\nDefaults < file < environment < command line.\n\n| Key | Type | Default | Changed by request 25 | Range | Meaning |\n|---|---|---|---|---|---|\n",
+        "# Keys of `broker.conf`\n\n\
+         This page lists the keys that configure a broker. `mqbroker --keys` prints the same text.\n\n\
+         You can also set each key with an environment variable. For example, `ROCKETMQ_BROKER_NAME` sets `brokerName`.\n\
+         The command line overrides the environment, the environment overrides the file, and the file overrides the default.\n\n\
+         To change a key on a running broker, use `mqadmin updateBrokerConfig` (request code 25). The table shows when such a\n\
+         change takes effect. Keys that are marked as RocketCluster's own do not exist in Apache RocketMQ.\n\n\
+         | Key | Type | Default | A change takes effect | Range | Meaning |\n|---|---|---|---|---|---|\n",
     );
+
     for key in KEYS {
         let change = match key.mutability {
-            config::key::ConfigKeyMutability::Dynamic => "at once",
-            config::key::ConfigKeyMutability::Privileged => "at once, by a super user",
+            config::key::ConfigKeyMutability::Dynamic => "immediately",
+            config::key::ConfigKeyMutability::Privileged => "immediately (super users only)",
             config::key::ConfigKeyMutability::AtStart => "after a restart",
         };
         let default = match key.name {
@@ -494,12 +526,13 @@ pub fn key_table() -> String {
         };
         let range = match key.range {
             Some((low, high)) if config::broker::CLAMPED_KEYS.contains(&key.name) => {
-                format!("{low} to {high}; other values are moved into it")
+                format!("{low} to {high} (other values are clamped)")
             }
             Some((low, high)) => format!("{low} to {high}"),
             None if key.type_name == "enum" => key.valid_values.to_owned(),
             None => String::new(),
         };
+
         let _ = writeln!(
             out,
             "| {} | {} | {default} | {change} | {range} | {} |",
@@ -508,16 +541,18 @@ pub fn key_table() -> String {
             key.description.replace('|', "\\|")
         );
     }
-    out.push_str("\nAccepted, without effect:\n\n| Key | Why |\n|---|---|\n");
+
+    out.push_str("\n## Keys without effect\n\nThese keys are accepted so that existing files keep working, but they have no effect.\n\n| Key | Reason |\n|---|---|\n");
     for (name, why) in NOT_APPLICABLE {
         let _ = writeln!(out, "| {name} | {why} |");
     }
     let _ = writeln!(
         out,
-        "\nAccepted as well; they tune threads, buffers and files that only upstream has, or what is not served yet: {}.",
+        "\nThe following keys are also accepted and ignored. They tune threads, buffers and files that only Apache's broker has, or features that are not supported yet: {}.",
         TUNING.join(", ")
     );
-    out.push_str("\nRefused, unless the value promises nothing:\n\n| Key | Accepted | Why |\n|---|---|---|\n");
+
+    out.push_str("\n## Unsupported keys\n\nThese keys enable features that this broker does not have. The broker refuses to start unless the key is empty or has the accepted value.\n\n| Key | Accepted value | Reason |\n|---|---|---|\n");
     for (name, harmless, why) in UNSUPPORTED_KEYS {
         let harmless = if harmless.is_empty() {
             "empty"

@@ -1,4 +1,5 @@
-//! What a request gets that commands a running part of the broker, in addition to [`BrokerState`].
+//! The context of requests that control a running part of the broker, and so need more than
+//! [`BrokerState`].
 
 use std::sync::{Arc, OnceLock};
 
@@ -12,14 +13,14 @@ use crate::forward::GroupLinkPool;
 use crate::replication::dledger::service::DLedgerHandle;
 use crate::replication::ha;
 
-/// The running parts that requests may command or ask.
+/// The running parts of the broker that requests may control or query.
 pub(crate) struct BrokerContext {
     /// The state that all parts share.
     pub(crate) state: Arc<BrokerState>,
     /// The dledger group, if the broker is a member of one.
     pub(crate) dledger: OnceLock<DLedgerHandle>,
     pub(crate) group_commit: Arc<GroupCommit>,
-    /// For all ports and both protocols.
+    /// Slows down failed sign-ins. It is shared by all ports and both protocols.
     pub(crate) sign_in_throttle: Arc<SignInThrottle>,
     pub(crate) ignored_namespaces: Arc<IgnoredNamespaceLog>,
     pub(crate) group_links: Arc<GroupLinkPool>,
@@ -51,11 +52,13 @@ impl BrokerContext {
             }
             _ => return Err(HealthProbeFailure::new("shutting down")),
         }
+
         broker.store.writable().map_err(HealthProbeFailure::new)?;
         match self.dledger.get() {
             Some(group) => group.ready().map_err(HealthProbeFailure::new)?,
             None => ha::ready(broker).map_err(HealthProbeFailure::new)?,
         }
+
         let registration = broker.node.registrar.state();
         if registration.registered_servers() > 0 {
             return Ok(());

@@ -1,5 +1,6 @@
-//! Reads random bytes as what other brokers and clients send, and as files. The fuzzer in
-//! `tests/fuzz/` calls these functions without limit, the tests below a limited number of times.
+//! Parses random bytes as messages from other brokers and clients, and as files. The fuzzer in
+//! `tests/fuzz/` calls these functions indefinitely, and this module's tests call them a limited
+//! number of times.
 
 use broker_raft::entry::HardState;
 use controller::epochs::MasterEpochHistory;
@@ -13,7 +14,8 @@ use crate::replication::ha::protocol::{
     HaStreamEvent, HaTransferStreamDecoder, ReplicaHandshake, SlaveOffsetReportReader,
 };
 
-/// Both directions of the replication stream read the same in one part and byte by byte.
+/// Checks that both directions of the replication stream decode the same whether they arrive whole
+/// or byte by byte.
 pub fn replication_stream(bytes: &[u8]) {
     let read = |part_bytes: usize| {
         let mut reader = SlaveOffsetReportReader::default();
@@ -22,6 +24,7 @@ pub fn replication_stream(bytes: &[u8]) {
             reader.feed(part, |report| reports.push(report));
         }
         let _ = ReplicaHandshake::from_reports(&reports);
+
         let mut decoder = HaTransferStreamDecoder::default();
         let mut log = Vec::new();
         let is_valid = bytes.chunks(part_bytes).all(|mut part| {
@@ -36,24 +39,26 @@ pub fn replication_stream(bytes: &[u8]) {
                 }
             }
         });
+
         (reports, log, is_valid)
     };
+
     assert_eq!(read(usize::MAX), read(1));
 }
 
-/// The greeting of a member of a dledger group is read or refused.
+/// Checks that decoding the handshake of a dledger member does not panic.
 pub fn raft_handshake(bytes: &[u8]) {
     if let Some((head, fields)) = bytes.split_first_chunk() {
         let _ = (handshake::length(*head), handshake::decode(fields));
     }
 }
 
-/// Any bytes can be searched for the properties that the broker needs.
+/// Checks that scanning message properties does not panic.
 pub fn message_properties(bytes: &[u8]) {
     std::hint::black_box(properties::scan(bytes));
 }
 
-/// A text that is a recall handle is written in the same form again.
+/// Checks that a valid recall handle survives a round trip through its encoding.
 pub fn recall_handle(bytes: &[u8]) {
     if let Some(handle) = std::str::from_utf8(bytes)
         .ok()
@@ -63,20 +68,20 @@ pub fn recall_handle(bytes: &[u8]) {
     }
 }
 
-/// The same for the id of a transaction.
+/// Checks that a valid transaction id survives a round trip through its encoding.
 pub fn transaction_id(bytes: &[u8]) {
     if let Some(id) = TransactionId::parse(&String::from_utf8_lossy(bytes)) {
         assert_eq!(TransactionId::parse(&id.to_string()), Some(id));
     }
 }
 
-/// Each line is a record of Apache's broker about popped messages.
+/// Parses each line as a pop checkpoint record of Apache's broker.
 pub fn pop_checkpoints(bytes: &[u8]) {
     crate::pop::checkpoints::fuzz(bytes);
 }
 
-/// Reads the files of a member of a group that elects its master. The first byte selects one, the
-/// rest is its content without the checksum.
+/// Parses `bytes` as a state file of a member of a group that elects its master. The first byte
+/// selects the file, and the rest is its content without the checksum.
 pub fn replica_state(bytes: &[u8]) {
     match bytes.split_first() {
         Some((0, content)) => raft_state(content),
@@ -102,12 +107,14 @@ fn raft_state(content: &[u8]) {
 
 fn epochs(lines: &str) {
     let _ = MasterEpochHistory::decode(lines);
+
     let crc = crc32fast::hash(lines.as_bytes()) & 0x7fff_ffff;
     let file = format!("{}\n{crc}\n{lines}", lines.lines().count());
     let Ok(epochs) = MasterEpochHistory::decode(&file) else {
         return;
     };
     assert_eq!(epochs.encode(), file);
+
     for end in [0, epochs.last_start(), u64::MAX] {
         let has_epoch = epochs.ranges(end).next().is_some();
         let common = epochs.common_end(end, &epochs, u64::MAX);

@@ -1,8 +1,9 @@
-//! Which topics a consumer group reads. Statistics, metrics, tools and the operator all ask here.
+//! Determines which topics a consumer group reads. Statistics, metrics, tools and the operator all
+//! rely on this module.
 //!
-//! Offsets outlast a subscription, so some of a group's offsets may be leftovers. That is assumed
-//! only if its members are online and all name other topics (upstream `AdminBrokerProcessor`), and
-//! none of them has read the topic since.
+//! Offsets outlive a subscription, so some of a group's offsets may be stale. An offset is
+//! considered stale only if the group has members online, all of them subscribe only to other
+//! topics (upstream `AdminBrokerProcessor`), and none of them has read the topic since.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ pub(crate) struct ConsumerGroupTopicsSnapshot<'a> {
     group: &'a str,
     /// The topics that its members subscribe to, or read without a subscription.
     consumed_topics: BTreeSet<String>,
-    /// Whether the group reads no others.
+    /// Whether the group is known to read no topics other than [`Self::consumed_topics`].
     are_all_topics_known: bool,
     /// A group of lite consumers reads the lite topics of its parent, not the parent's queues.
     lite_parent_topic: Option<String>,
@@ -28,26 +29,36 @@ impl<'a> ConsumerGroupTopicsSnapshot<'a> {
     pub(crate) fn of(broker: &'a BrokerState, group: &'a str) -> Self {
         let members = broker.clients.consumers.group(group);
         let mut consumed_topics = broker.metadata.offsets.active_topics(group);
-        consumed_topics.extend(members.iter().flat_map(|all| all.topics_of_members()));
+        consumed_topics.extend(
+            members
+                .iter()
+                .flat_map(|members| members.topics_of_members()),
+        );
         Self {
             broker,
             group,
             consumed_topics,
-            are_all_topics_known: members.is_some_and(|all| !all.has_member_without_subscription()),
+            are_all_topics_known: members
+                .is_some_and(|members| !members.has_member_without_subscription()),
             lite_parent_topic: bound_parent(broker, group),
         }
     }
 
-    /// Whether the group's offsets in the queues of this topic count.
+    /// Whether the group reads this topic, so that its offsets in the topic's queues are relevant.
     pub(crate) fn reads(&self, topic: &str) -> bool {
-        // Nobody needs to subscribe to retries: they come with their topic.
-        let is_current = |topic: &str| self.consumed_topics.contains(topic);
-        self.lite_parent_topic.as_deref() != Some(topic)
-            && (!self.are_all_topics_known
-                || is_current(topic)
-                || topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) == Some(self.group)
-                || popped_topic(self.broker, self.group, topic)
-                    .is_some_and(|popped| is_current(popped) || store::is_light_queue(popped)))
+        if self.lite_parent_topic.as_deref() == Some(topic) {
+            return false;
+        }
+        let is_consumed = |topic: &str| self.consumed_topics.contains(topic);
+        if !self.are_all_topics_known || is_consumed(topic) {
+            return true;
+        }
+
+        // Retry topics need no subscription: they are read along with their original topic.
+        let is_pull_retry_topic = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) == Some(self.group);
+        is_pull_retry_topic
+            || popped_topic(self.broker, self.group, topic)
+                .is_some_and(|original| is_consumed(original) || store::is_light_queue(original))
     }
 
     /// The topics that the group reads, and for which it has committed offsets.
@@ -57,12 +68,14 @@ impl<'a> ConsumerGroupTopicsSnapshot<'a> {
         topics
     }
 
-    /// Whether a member has no subscription. Such a consumer may read for long before it commits.
+    /// Whether a member has no subscription, because it assigns its queues itself. Such a consumer
+    /// may read for a long time before it commits.
     pub(crate) fn assigns_queues(&self) -> bool {
         !self.are_all_topics_known && self.broker.clients.consumers.group(self.group).is_some()
     }
 
-    /// The topics of its statistics. As upstream, a subscription counts from its first commit.
+    /// The topics that appear in the group's statistics. As in upstream, a subscribed topic appears
+    /// after its first commit.
     pub(crate) fn in_statistics(&self) -> BTreeSet<String> {
         if self.assigns_queues() {
             self.all()
@@ -74,38 +87,41 @@ impl<'a> ConsumerGroupTopicsSnapshot<'a> {
     /// All topics that the group is known to read.
     pub(crate) fn all(&self) -> BTreeSet<String> {
         let mut topics = self.committed();
-        let current = self
+        let consumed = self
             .consumed_topics
             .iter()
             .filter(|topic| self.reads(topic));
-        topics.extend(current.cloned());
+        topics.extend(consumed.cloned());
         topics
     }
 }
 
 /// The groups that have offsets for this topic, or a member that reads it.
 pub(crate) fn groups_of_topic(broker: &BrokerState, topic: &str) -> BTreeSet<String> {
-    let mut online = broker.clients.consumers.all();
-    online.retain(|group, members| {
+    let mut online_groups = broker.clients.consumers.all();
+    online_groups.retain(|group, members| {
+        let is_read_by_group = || {
+            ConsumerGroupTopicsSnapshot::of(broker, group)
+                .all()
+                .contains(topic)
+        };
         members.topics_of_members().contains(topic)
-            || members.has_member_without_subscription()
-                && ConsumerGroupTopicsSnapshot::of(broker, group)
-                    .all()
-                    .contains(topic)
+            || (members.has_member_without_subscription() && is_read_by_group())
     });
+
     let mut groups = broker.metadata.offsets.groups_of_topic(topic);
-    groups.extend(online.into_keys());
+    groups.extend(online_groups.into_keys());
     groups
 }
 
-/// The topic whose popped messages this group retries from this retry topic.
+/// The original topic of one of this group's pop retry topics; `None` if `retry_topic` is not one.
 pub(crate) fn popped_topic<'a>(
     broker: &BrokerState,
     group: &str,
-    retries: &'a str,
+    retry_topic: &'a str,
 ) -> Option<&'a str> {
     [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
         .into_iter()
-        .filter_map(|source| source.original(group, retries))
+        .filter_map(|source| source.original(group, retry_topic))
         .find(|topic| broker.metadata.topics.get(topic).is_some())
 }

@@ -13,11 +13,12 @@ use protocol::health::{BrokerHealthReport, ExhaustedQuota, ReplicaCounts};
 use crate::context::BrokerContext;
 use crate::replication::ha;
 
-/// How long a failed send or a limited request is reported.
+/// How long a failed send or a throttled request stays in the report.
 const RECENT: Duration = Duration::from_secs(30);
-/// Limit of quotas in a report, which is part of a header.
+/// The most exhausted quotas in a report, which has to fit into a header.
 const MAX_EXHAUSTED_QUOTAS: usize = 16;
-/// A slave that has missed this many heartbeats is not counted, though its connection is open.
+/// A slave that has missed more heartbeats than this is not counted, even if its connection is
+/// open.
 const MAX_MISSED_HEARTBEATS: i64 = 2;
 
 pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
@@ -30,13 +31,20 @@ pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
             registration.registered_servers(),
         )
     };
+
     BrokerHealthReport {
         is_master: broker.node.is_master(),
         elects_master: broker.node.elects_master(),
         replicas: replica_counts(context),
-        lacks_controller: failover.as_ref().is_some_and(|own| !own.has_controller),
-        election_problem: failover.and_then(|own| own.problem),
-        not_writable_reason: broker.store.writable().err().map(|why| why.to_string()),
+        lacks_controller: failover
+            .as_ref()
+            .is_some_and(|status| !status.has_controller),
+        election_problem: failover.and_then(|status| status.problem),
+        not_writable_reason: broker
+            .store
+            .writable()
+            .err()
+            .map(|reason| reason.to_string()),
         recent_send_failures: broker.node.metrics.failed_sends.recent(RECENT),
         exhausted_quotas: exhausted_quotas(broker),
         known_name_servers,
@@ -56,32 +64,41 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
     } else if let Some(status) = ha::member_status(broker) {
         let required = required_replicas(&broker.node.config());
         let state = status.state;
-        let is_in_set = |id: &u64| state.as_ref().is_some_and(|s| s.in_sync.contains(id));
-        // The controller removes a member from the set only later, or not at all if it is needed.
-        let mut following: Vec<_> = broker
+        let is_in_set = |id: &u64| {
+            state
+                .as_ref()
+                .is_some_and(|state| state.in_sync.contains(id))
+        };
+
+        // The in-sync set alone is not enough: the controller removes an unresponsive member only
+        // later, or never if the group needs it.
+        let mut responsive_slaves: Vec<_> = broker
             .replicas
             .slaves()
             .iter()
             .filter(|slave| is_responsive(broker, slave))
             .filter_map(|slave| slave.replica_id.filter(is_in_set))
             .collect();
-        following.sort_unstable();
-        following.dedup();
+        responsive_slaves.sort_unstable();
+        responsive_slaves.dedup();
+
         ReplicaCounts {
-            expected: state.map_or(0, |s| s.members.len()).max(required),
+            expected: state.map_or(0, |state| state.members.len()).max(required),
             required,
-            in_sync: 1 + following.len(),
+            in_sync: 1 + responsive_slaves.len(),
         }
     } else {
-        with_fixed_roles(broker)
+        fixed_role_replica_counts(broker)
     };
+
     if !broker.node.is_master() {
         counts.in_sync = 0;
     }
     counts
 }
 
-fn with_fixed_roles(broker: &BrokerState) -> ReplicaCounts {
+/// The replica counts of a group whose roles are set in the configuration.
+fn fixed_role_replica_counts(broker: &BrokerState) -> ReplicaCounts {
     let config = broker.node.config();
     let policy = InSyncReplicaPolicy::new(&config);
     let required = if config.broker_role != BrokerRole::SyncMaster {
@@ -91,6 +108,7 @@ fn with_fixed_roles(broker: &BrokerState) -> ReplicaCounts {
     } else {
         policy.in_sync_replicas
     };
+
     let slaves = broker.replicas.slaves();
     let in_sync = 1 + slaves
         .iter()
@@ -100,6 +118,7 @@ fn with_fixed_roles(broker: &BrokerState) -> ReplicaCounts {
         ..=1 => 1 + broker.replicas.recent_slave_count(),
         total => total.unsigned_abs() as usize,
     };
+
     ReplicaCounts {
         expected: expected.max(required).max(in_sync),
         required,
@@ -117,8 +136,10 @@ fn exhausted_quotas(broker: &BrokerState) -> Vec<ExhaustedQuota> {
     let since = broker.node.clock.monotonic().saturating_sub(RECENT);
     let mut exhausted = Vec::new();
     for (name, limiter) in broker.metadata.quotas() {
-        let limits = limiter.quota().limits();
-        let limits = limits.filter(|(kind, _)| limiter.is_exhausted(*kind, since));
+        let limits = limiter
+            .quota()
+            .limits()
+            .filter(|(kind, _)| limiter.is_exhausted(*kind, since));
         exhausted.extend(limits.map(|(kind, limit)| ExhaustedQuota {
             scope: limiter.scope().name().to_owned(),
             name: name.clone(),

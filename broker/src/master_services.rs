@@ -17,7 +17,7 @@ use crate::transaction::transaction_check::TransactionCheckService;
 /// Pause after a thread could not be started.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Starts and stops these services together.
+/// Starts and stops the master-only services together.
 pub struct MasterOnlyServices {
     state: Arc<BrokerState>,
     pub(crate) delay_level_delivery: ServiceRunner,
@@ -26,8 +26,8 @@ pub struct MasterOnlyServices {
 }
 
 impl MasterOnlyServices {
-    pub(crate) fn new(state: &Arc<BrokerState>, executor: &ThreadedOrManualServiceMode) -> Self {
-        let runner = |name| ServiceRunner::new(name, executor.clone());
+    pub(crate) fn new(state: &Arc<BrokerState>, mode: &ThreadedOrManualServiceMode) -> Self {
+        let runner = |name| ServiceRunner::new(name, mode.clone());
         Self {
             state: Arc::clone(state),
             delay_level_delivery: runner("delay-levels"),
@@ -36,7 +36,7 @@ impl MasterOnlyServices {
         }
     }
 
-    /// Starts what is not running yet. Messages that are due go to `destination`.
+    /// Starts the services that are not running yet. Messages that are due go to `destination`.
     ///
     /// # Errors
     ///
@@ -57,7 +57,7 @@ impl MasterOnlyServices {
         }
     }
 
-    /// Stops all of them. Blocks until nothing is delivered any more.
+    /// Stops all services. Blocks until their deliveries have ended.
     pub fn stop(&self) {
         self.delay_level_delivery.stop();
         self.state.timers.end_delivery();
@@ -66,8 +66,8 @@ impl MasterOnlyServices {
     }
 }
 
-/// Runs the master's services while the broker is master. It is a service itself because stopping
-/// them blocks, which a change of the role must not.
+/// Runs the master-only services while the broker is master. It is a service of its own, because
+/// stopping them blocks and a role change must not block.
 pub(crate) struct MasterServiceSupervisor {
     services: Arc<MasterOnlyServices>,
     is_master: bool,
@@ -92,6 +92,7 @@ impl Service for MasterServiceSupervisor {
             self.finish();
             return ServiceNextStepSchedule::Idle;
         }
+
         self.is_master = true;
         match self.services.start(&DueMessageDestination::OwnLog) {
             Ok(()) => ServiceNextStepSchedule::Idle,
@@ -103,7 +104,8 @@ impl Service for MasterServiceSupervisor {
     }
 
     fn finish(&mut self) {
-        if std::mem::take(&mut self.is_master) {
+        if self.is_master {
+            self.is_master = false;
             self.services.stop();
         }
     }

@@ -1,5 +1,5 @@
-//! Keeps the list of all queues of each ordered topic up to date, by asking the masters of the
-//! other broker groups. The rules are in [`broker_core::metadata::topic::placement`].
+//! Keeps the queue counts of each ordered topic on all broker groups up to date, by polling the
+//! other groups' masters in rounds. The rules are in [`broker_core::metadata::topic::placement`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +17,18 @@ use tokio_util::sync::CancellationToken;
 
 use crate::forward::FORWARD_TIMEOUT;
 
-/// The ext field of GET_ORDER_QUEUES with which a master says that its own queues have changed.
+/// The ext field of GET_ORDER_QUEUES with which a master announces that its own queues have
+/// changed.
 pub(crate) const HAS_CHANGED: &str = "hasChanged";
-/// Time between rounds that nothing has asked for. They make up for lost announcements.
+/// The interval of the periodic rounds, which make up for lost announcements.
 const ROUND_INTERVAL: Duration = Duration::from_secs(30);
-/// The same after a round that has failed.
+/// The time until the next round after one has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The response to GET_ORDER_QUEUES: [`OrderTopicQueueCounts`] as text, by topic.
 type OrderQueueCountsByTopic = BTreeMap<String, String>;
 
-/// What this group tells the others.
+/// The queue counts that this broker group reports to the others.
 pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
     let table = broker.metadata.topics.table();
     let rows = table.iter().filter_map(|topic| {
@@ -46,14 +47,14 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
     rows.collect()
 }
 
-/// Enters this group into a list. Only settings count: a name server also shows queues as read-only
-/// while a broker is restarted.
+/// Sets this broker group's own entry in `queues`. It is based only on the configuration, not on
+/// routes: a name server also shows queues as read-only while a broker restarts.
 fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQueueCounts) {
-    let own = broker.node.name();
+    let own_group = broker.node.name();
     if perm::is_writable(broker.node.config().broker_permission) {
-        queues.set(own, topic.config.writable_queues());
+        queues.set(own_group, topic.config.writable_queues());
     } else {
-        queues.set(own, 0);
+        queues.set(own_group, 0);
     }
 }
 
@@ -65,13 +66,15 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
         let mut roles = broker.node.role.subscribe();
         let mut must_announce = false;
         topics.announce_placement();
+
         loop {
             must_announce |= rounds.begin();
             let is_needed =
                 broker.node.is_master() && (must_announce || topics.has_placed_topics());
-            let is_done = !is_needed || round(&broker, &mut must_announce).await;
+            let has_succeeded = !is_needed || round(&broker, &mut must_announce).await;
             rounds.finish();
-            let pause = if is_done {
+
+            let pause = if has_succeeded {
                 ROUND_INTERVAL
             } else {
                 RETRY_INTERVAL
@@ -87,14 +90,32 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     rounds.close();
 }
 
-/// Asks the other masters and stores the lists. Clears `must_announce` if they were told. Returns
-/// whether all have answered.
+/// Fetches the queue counts of the other masters, and stores the merged counts. Clears
+/// `must_announce` once the announcement is sent. Returns whether all masters have responded and
+/// the result was stored.
 async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
-    let own = broker.node.name();
     let (mut masters, is_registered) = registered_masters(broker).await;
-    masters.remove(own);
-    // Before that, the others would not find this broker.
-    let announces = is_registered && std::mem::take(must_announce);
+    masters.remove(broker.node.name());
+
+    // The others could not find this broker before it is registered, so the announcement waits.
+    let announces = is_registered && *must_announce;
+    if announces {
+        *must_announce = false;
+    }
+
+    let (tables, have_all_responded) = fetch_tables(broker, &masters, announces).await;
+    let is_complete = is_registered && have_all_responded;
+    let is_stored = store_merged_counts(broker, &tables, is_complete).await;
+    is_stored && is_complete
+}
+
+/// Sends GET_ORDER_QUEUES to `masters`. Returns the table of each broker group that has provided
+/// one, and whether all masters have responded.
+async fn fetch_tables<'a>(
+    broker: &BrokerState,
+    masters: &'a BTreeMap<String, String>,
+    announces: bool,
+) -> (Vec<(&'a str, OrderQueueCountsByTopic)>, bool) {
     let request = RemotingCommand::request(request_code::GET_ORDER_QUEUES)
         .with_ext(HAS_CHANGED, announces.to_string());
     let calls = masters.values().map(|address| {
@@ -103,7 +124,8 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
             .invoke(address, request.clone(), FORWARD_TIMEOUT)
     });
     let responses = join_all(calls).await;
-    let is_complete = is_registered && responses.iter().all(Result::is_ok);
+    let have_all_responded = responses.iter().all(Result::is_ok);
+
     let mut tables: Vec<(&str, OrderQueueCountsByTopic)> = Vec::new();
     for (group, response) in masters.keys().zip(responses) {
         match response {
@@ -111,39 +133,65 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
                 Ok(table) => tables.push((group.as_str(), table)),
                 Err(error) => tracing::warn!(group, %error, "cannot read the queues of a group"),
             },
-            // Apache's broker.
+            // Apache's broker does not know this request.
             Ok(response) if response.code == response_code::REQUEST_CODE_NOT_SUPPORTED => {}
             Ok(response) => {
                 let remark = response.remark;
-                tracing::warn!(group, remark, "a group does not tell its queues");
+                tracing::warn!(group, remark, "a broker group did not report its queues");
             }
-            Err(error) => tracing::debug!(group, %error, "a group does not tell its queues"),
+            Err(error) => {
+                tracing::debug!(group, %error, "a broker group did not report its queues")
+            }
         }
     }
+    (tables, have_all_responded)
+}
 
+/// Merges `tables` into the queue counts of each ordered topic, and waits until the changes are
+/// durable. A topic gets its first counts only if the round `is_complete`. Returns whether this has
+/// succeeded.
+async fn store_merged_counts(
+    broker: &Arc<BrokerState>,
+    tables: &[(&str, OrderQueueCountsByTopic)],
+    is_complete: bool,
+) -> bool {
+    let own_group = broker.node.name();
     let config = broker.node.config();
-    let lost = config.lost_broker_groups.split(';').map(str::trim);
-    let lost: Vec<&str> = lost.filter(|group| *group != own).collect();
-    let next = |topic: &Topic, placement: &OrderTopicQueueLayout| {
-        let first = || is_complete.then(OrderTopicQueueCounts::default);
-        let mut queues = placement.queue_counts.clone().or_else(first)?;
-        let list = |table: &OrderQueueCountsByTopic| {
+    let lost_groups: Vec<&str> = config
+        .lost_broker_groups
+        .split(';')
+        .map(str::trim)
+        .filter(|group| *group != own_group)
+        .collect();
+
+    let merge = |topic: &Topic, layout: &OrderTopicQueueLayout| {
+        let initial_counts = || is_complete.then(OrderTopicQueueCounts::default);
+        let mut queues = layout.queue_counts.clone().or_else(initial_counts)?;
+        let counts_in = |table: &OrderQueueCountsByTopic| {
             table
                 .get(topic.name())?
                 .parse::<OrderTopicQueueCounts>()
                 .ok()
         };
-        let answers = Vec::from_iter(tables.iter().map(|(group, table)| (*group, list(table))));
-        // A former name that answers is the group from whose backup this one was restored.
-        let gone = lost.iter().copied().chain(topic.former_order_writer(own));
-        queues.merge(&answers, &Vec::from_iter(gone));
+        let responses = Vec::from_iter(
+            tables
+                .iter()
+                .map(|(group, table)| (*group, counts_in(table))),
+        );
+
+        // A former name of this group is treated as lost unless it responds. If it does, it is the
+        // group from whose backup this one was restored.
+        let former_name = topic.former_order_writer(own_group);
+        let absent_groups = Vec::from_iter(lost_groups.iter().copied().chain(former_name));
+        queues.merge(&responses, &absent_groups);
         set_own_queues(broker, topic, &mut queues);
         Some(queues)
     };
-    let level = MetadataAckLevel::Durable(broker.log_end());
-    match broker.metadata.topics.update_order_queues(own, next) {
-        Ok(false) => is_complete,
-        Ok(true) => broker.publish_metadata(level).await.is_ok() && is_complete,
+
+    let ack_level = MetadataAckLevel::Durable(broker.log_end());
+    match broker.metadata.topics.update_order_queues(own_group, merge) {
+        Ok(false) => true,
+        Ok(true) => broker.publish_metadata(ack_level).await.is_ok(),
         Err(error) => {
             tracing::debug!(?error, "the queues for ordered messages were not stored");
             false
@@ -151,8 +199,9 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     }
 }
 
-/// The addresses of the masters of this cluster by broker name, and whether they can be all: a name
-/// server that does not know this group has only just started, or this broker has.
+/// The addresses of this cluster's masters by broker name, and whether the list can be trusted to
+/// be complete. It cannot if it lacks this broker's group, because then the name server or this
+/// broker has only just started.
 async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, bool) {
     let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     match broker.routes.admin().masters(Some(cluster)).await {
@@ -162,7 +211,7 @@ async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, 
         }
         Err(AdminError::ClusterNotFound { .. }) => (BTreeMap::new(), false),
         Err(error) => {
-            tracing::debug!(%error, "no name server has told the masters");
+            tracing::debug!(%error, "cannot get the list of masters from any name server");
             // A broker can serve gRPC clients without name servers.
             let is_alone = !broker.node.registrar.state().ever_registered();
             (BTreeMap::new(), is_alone)

@@ -1,8 +1,10 @@
-//! `rmq-proxy.json`, the file of upstream's proxy. The broker serves gRPC itself, so each key
-//! counts for the broker, or is named in a warning, or ends the start if protection would be lost.
+//! Reads `rmq-proxy.json`, the configuration file of upstream's proxy.
+//!
+//! The broker serves gRPC itself. Each key of the file therefore takes effect in the broker, or is
+//! listed in a warning, or fails the start if ignoring it would weaken security.
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use broker_core::node::settings::BrokerSettings;
@@ -14,7 +16,7 @@ use serde_json::Value;
 
 /// The gRPC port of a broker that is started with a proxy.
 pub(crate) const DEFAULT_GRPC_PORT: u16 = 8081;
-/// Keys that `broker.conf` has, too. The values of this file win.
+/// The keys that also exist in `broker.conf`. The values in `rmq-proxy.json` take precedence.
 const BROKER_KEYS: &[&str] = &[
     "namesrvAddr",
     "grpcServerPort",
@@ -22,7 +24,8 @@ const BROKER_KEYS: &[&str] = &[
     "enableTopicMessageTypeCheck",
     "maxLiteTopicSize",
 ];
-/// The other keys that are read. `rocketMQClusterName` only tells a proxy where its own topics are.
+/// The recognized keys that are not copied into the broker's configuration. `rocketMQClusterName`
+/// is harmless to ignore: it only tells a proxy where its own topics are.
 const OTHER_KEYS: &[&str] = &[
     "rocketMQClusterName",
     "proxyMode",
@@ -40,7 +43,7 @@ const OTHER_KEYS: &[&str] = &[
 #[derive(Default)]
 pub(crate) struct ProxyConfig {
     path: PathBuf,
-    /// The directory `conf` of upstream's installation.
+    /// The `conf` directory of upstream's installation.
     conf_dir: PathBuf,
     json: Value,
     /// The `broker.conf` that upstream reads if no option names one.
@@ -48,46 +51,43 @@ pub(crate) struct ProxyConfig {
 }
 
 impl ProxyConfig {
-    /// Finds the file as upstream's `ConfigurationManager` does. Only `conf/rmq-proxy.json` may be
-    /// missing, because command lines often name the one in upstream's image.
-    pub(crate) fn load(line: &ParsedJavaLauncherArgs) -> anyhow::Result<Self> {
-        if !line.is_proxy_enabled {
+    /// Finds the file as upstream's `ConfigurationManager` does, and parses it. Only
+    /// `conf/rmq-proxy.json` may be missing, because command lines often name this file of
+    /// upstream's image.
+    pub(crate) fn load(args: &ParsedJavaLauncherArgs) -> anyhow::Result<Self> {
+        if !args.is_proxy_enabled {
             return Ok(Self::default());
         }
+
         let home = ["RMQ_PROXY_HOME", "ROCKETMQ_HOME"]
             .iter()
-            .find_map(|name| line.properties.variable(name));
+            .find_map(|name| args.properties.variable(name));
         let conf_dir = PathBuf::from(home.unwrap_or_default()).join("conf");
-        let path = line
+        let path = args
             .proxy_config
             .clone()
-            .or_else(|| line.properties.get(PROXY_CONFIG).map(PathBuf::from))
+            .or_else(|| args.properties.get(PROXY_CONFIG).map(PathBuf::from))
             .map(container::installation::resolve)
             .unwrap_or_else(|| conf_dir.join("rmq-proxy.json"));
-        let unreadable = || format!("cannot read {}", path.display());
-        let keys = match std::fs::read(&path) {
-            Err(error)
-                if error.kind() == ErrorKind::NotFound && path.ends_with("conf/rmq-proxy.json") =>
-            {
-                Value::Null
-            }
-            bytes => json::parse(&bytes.with_context(unreadable)?).with_context(unreadable)?,
-        };
-        let broker_config = match keys["brokerConfigPath"].as_str() {
-            Some(named) => Some(named.into()),
+
+        let keys = read_keys(&path)?;
+        let broker_config_path = match keys["brokerConfigPath"].as_str() {
+            Some(configured_path) => Some(configured_path.into()),
             None => Some(conf_dir.join("broker.conf")).filter(|default| default.exists()),
         };
-        let mode = line.proxy_mode.as_deref().or(keys["proxyMode"].as_str());
+
+        let mode = args.proxy_mode.as_deref().or(keys["proxyMode"].as_str());
+        let is_local_mode = mode.is_some_and(|mode| mode.eq_ignore_ascii_case("local"));
         ensure!(
-            line.script != Some("mqproxy")
-                || mode.is_some_and(|mode| mode.eq_ignore_ascii_case("local")),
+            args.script != Some("mqproxy") || is_local_mode,
             "there is no proxy in cluster mode, because brokers serve gRPC themselves: remove this process, start each broker with --enable-proxy, and give clients the port {DEFAULT_GRPC_PORT} of a broker. `mqproxy -pm local` starts such a broker"
         );
+
         Ok(Self {
             path,
             conf_dir,
             json: keys,
-            broker_config_path: broker_config,
+            broker_config_path,
         })
     }
 
@@ -100,7 +100,7 @@ impl ProxyConfig {
         }
     }
 
-    /// Sets the keys that the broker has, too.
+    /// Copies the values of [`BROKER_KEYS`] into the broker's configuration.
     pub(crate) fn apply(&self, broker: &mut BrokerConfig) -> Result<(), ConfigError> {
         for key in BROKER_KEYS {
             if let Some(value) = self.get(key) {
@@ -110,7 +110,7 @@ impl ProxyConfig {
         Ok(())
     }
 
-    /// A sentence that names the keys without effect, if there are any.
+    /// A warning that lists the keys that have no effect, if there are any.
     pub(crate) fn warning(&self) -> Option<String> {
         let keys = self.json.as_object()?.keys().map(String::as_str);
         let unused: Vec<&str> = keys
@@ -125,32 +125,38 @@ impl ProxyConfig {
         })
     }
 
-    /// Gives the broker the certificate of this file. Fails if it has another one, because all
-    /// ports share it.
+    /// Makes the broker use the TLS certificate that this file configures. Fails if the broker
+    /// already has a different certificate, because all ports share one.
     pub(crate) fn apply_certificate(&self, broker: &mut BrokerSettings) -> anyhow::Result<()> {
-        if !self
+        let has_certificate = self
             .get("tlsTestModeEnable")
-            .is_some_and(|value| value.eq_ignore_ascii_case("false"))
-        {
+            .is_some_and(|value| value.eq_ignore_ascii_case("false"));
+        if !has_certificate {
             return Ok(());
         }
-        let file = |key, default| {
+
+        let path_of = |key, default| {
             self.get(key)
                 .unwrap_or_else(|| self.conf_dir.join(default).display().to_string())
         };
-        let certificate = file("tlsCertPath", "tls/rocketmq.crt");
-        let (own, _) = broker.tls_settings()?;
+        let certificate = path_of("tlsCertPath", "tls/rocketmq.crt");
+        let (broker_tls, _) = broker.tls_settings()?;
         ensure!(
-            own.test_mode || own.server.certificate == Some(PathBuf::from(&certificate)),
+            broker_tls.test_mode
+                || broker_tls.server.certificate == Some(PathBuf::from(&certificate)),
             "{}: tlsCertPath differs from tls.server.certPath, but all ports have one certificate: remove tlsTestModeEnable from this file",
             self.path.display()
         );
-        if own.test_mode {
+
+        if broker_tls.test_mode {
             broker.tls_options.extend(
                 [
                     ("tls.test.mode.enable", "false".to_owned()),
                     ("tls.server.certPath", certificate),
-                    ("tls.server.keyPath", file("tlsKeyPath", "tls/rocketmq.key")),
+                    (
+                        "tls.server.keyPath",
+                        path_of("tlsKeyPath", "tls/rocketmq.key"),
+                    ),
                     (
                         "tls.server.keyPassword",
                         self.get("tlsKeyPassword").unwrap_or_default(),
@@ -162,37 +168,52 @@ impl ProxyConfig {
         Ok(())
     }
 
-    /// Fails if the file asks for protection that the broker would not give.
+    /// Fails if the file enables authentication or authorization, but the broker's configuration
+    /// does not.
     pub(crate) fn check(&self, broker: &BrokerConfig) -> anyhow::Result<()> {
         let path = self.path.display();
-        let is_on = |key| {
+        let is_requested = |key| {
             self.get(key)
                 .is_some_and(|value| value.eq_ignore_ascii_case("true"))
         };
+
         let authenticates = broker.acl_enable || broker.authentication_enabled;
         let authorizes = broker.uses_plain_acl() || broker.authorization_enabled;
-        for (key, broker_key, is_given) in [
-            (
-                "enableACL",
-                if broker.authentication_enabled {
-                    "authorizationEnabled"
-                } else {
-                    "aclEnable"
-                },
-                authorizes,
-            ),
+        let acl_key = if broker.authentication_enabled {
+            "authorizationEnabled"
+        } else {
+            "aclEnable"
+        };
+
+        let protections = [
+            ("enableACL", acl_key, authorizes),
             (
                 "authenticationEnabled",
                 "authenticationEnabled",
                 authenticates,
             ),
             ("authorizationEnabled", "authorizationEnabled", authorizes),
-        ] {
+        ];
+        for (key, broker_key, is_enforced) in protections {
             ensure!(
-                is_given || !is_on(key),
+                is_enforced || !is_requested(key),
                 "{path}: {key} has no effect in this file: set {broker_key}=true in broker.conf"
             );
         }
         Ok(())
     }
+}
+
+/// Parses the proxy's configuration file. A missing `conf/rmq-proxy.json` has no keys.
+fn read_keys(path: &Path) -> anyhow::Result<Value> {
+    let context = || format!("cannot read {}", path.display());
+    let may_be_missing = path.ends_with("conf/rmq-proxy.json");
+
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound && may_be_missing => {
+            return Ok(Value::Null);
+        }
+        result => result.with_context(context)?,
+    };
+    json::parse(&bytes).with_context(context)
 }

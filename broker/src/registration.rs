@@ -1,10 +1,10 @@
-//! Registers this broker with every name server: completely at start and every 30 s, changed topics
-//! at once. Unregisters at the end.
+//! Registers this broker with every name server: with all topics at startup and every 30 s, and
+//! with changed topics at once. Unregisters it at shutdown.
 //!
-//! This has its own thread and runtime, so that slow disks and busy connections never delay it. The
-//! names in `namesrvAddr` are resolved again and again, so name servers can be added, removed and
-//! moved without a restart of the broker. One connection to each name server stays open, because a
-//! name server removes a broker whose connection closes.
+//! Registration has its own thread and runtime, so that slow disks and busy connections never delay
+//! it. The names in `namesrvAddr` are resolved periodically, so name servers can be added, removed
+//! and moved without a restart of the broker. One connection to each name server stays open,
+//! because a name server removes a broker whose connection closes.
 //!
 //! A large table is sent in several frames, each with its own version, because name servers of 4.x
 //! take topics only from a version that they do not have. Upstream does this with
@@ -15,12 +15,13 @@
 //! change of role. While its role is `Undecided` it is not registered. A slave learns its master's
 //! address from the responses, and asks every second while it does not know one.
 //!
-//! With `enableSlaveActingMaster`, name servers must notice soon that a broker is gone. So it sends
-//! them heartbeats, and its registration says after which silence it counts as gone.
+//! With `enableSlaveActingMaster`, name servers must notice quickly that a broker is gone. So the
+//! broker sends them heartbeats, and includes a heartbeat timeout in its registration.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -49,8 +50,8 @@ use tokio::time::Instant;
 
 /// Upstream's limits of `registerNameServerPeriod`.
 const PERIOD_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
-/// First pause after a failed registration. Each further pause is twice as long, up to the interval
-/// in which names are resolved.
+/// The delay before the first retry of a failed registration. It doubles with each further failure,
+/// up to [`LAST_RETRY`].
 const FIRST_RETRY: Duration = Duration::from_millis(200);
 const LAST_RETRY: Duration = Duration::from_secs(5);
 /// Limit for unregistering, so that a name server cannot delay the stop for long.
@@ -65,15 +66,17 @@ const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval in which a former master checks whether its successor has registered.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Limit of that wait, for a name server that the successor does not reach.
+/// How long a former master waits for its successor to register. The successor may be unable to
+/// reach a name server.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A master that restarts, or starts after its slave, is back within this time.
+/// How long a slave may be without a master before that is logged. A master that restarts, or
+/// starts after its slave, is back within this time.
 const MASTER_ABSENCE_GRACE: Duration = Duration::from_secs(10);
 
-/// Size of the topics in one frame. A name server parses such a frame in some milliseconds and
-/// answers clients between two frames. All frames that a name server receives at the same time
-/// together stay far below the 16 MiB that it accepts.
+/// The maximum size of the topics in one frame. A name server parses such a frame in a few
+/// milliseconds, and answers clients between two frames. Even together, the frames that a name
+/// server receives at the same time stay far below the 16 MiB that it accepts.
 const TOPIC_BYTES_PER_FRAME: usize = 1024 * 1024;
 /// Size of a topic in JSON, without its name, which occurs twice, and without its attributes.
 const TOPIC_BYTES: usize = 160;
@@ -95,9 +98,10 @@ fn on_min_broker_id_change(
     Some(RemotingCommand::response(response_code::SUCCESS))
 }
 
-/// Starts the thread. [`NamesrvRegistrar::stop`] ends it, and so does the end of the broker.
+/// Starts the registration thread. It ends on [`NamesrvRegistrar::stop`], or when the broker is
+/// dropped.
 pub fn start(
-    pending: NamesrvRegistrationWorkerInputs,
+    inputs: NamesrvRegistrationWorkerInputs,
     broker: &Arc<BrokerState>,
 ) -> std::io::Result<runtime::thread::JoinHandle> {
     let runtime = runtime::task::current_thread_runtime()?;
@@ -105,9 +109,10 @@ pub fn start(
     let registrar = broker.node.registrar.clone();
     let name = broker.node.name().to_owned();
     client.set_handler(move |_, request| on_min_broker_id_change(&registrar, &name, &request));
-    let worker = NamesrvRegistrationWorker {
+
+    let worker = RegistrationWorker {
         broker: Arc::downgrade(broker),
-        state: pending.state,
+        state: inputs.state,
         namesrv_addr: String::new(),
         servers: HashMap::new(),
         resolver: HostResolver::from_env(),
@@ -118,13 +123,14 @@ pub fn start(
         missing_master: MissingMasterTracker::default(),
         was_master: false,
     };
+
     runtime::thread::spawn("registration", move || {
-        runtime.block_on(worker.run(pending.commands))
+        runtime.block_on(worker.run(inputs.commands))
     })
 }
 
-/// One address of a name server.
-struct NamesrvRegistrationTarget {
+/// The state of the registration with one name server address.
+struct NameServer {
     configured_address: String,
     log_throttle: LogThrottle,
     /// The connection of the last registration. When it closes, the name server removes the broker.
@@ -139,15 +145,15 @@ struct NamesrvRegistrationTarget {
     must_register_again: bool,
     /// Topics that changed while a registration was in flight.
     changed_topics: BTreeSet<String>,
-    /// The number of the last topic change that this name server has.
+    /// The sequence number of the last topic change that this name server has received.
     registered_topic_change_seq: u64,
     /// The broker id under which this name server has registered the broker.
     registered_broker_id: i64,
-    /// The master's address in the last response to this slave, and the time of that answer.
+    /// The time of this name server's last response, and the master's address in that response.
     last_reported_master: Option<(Instant, MasterAddress)>,
 }
 
-impl NamesrvRegistrationTarget {
+impl NameServer {
     fn new(configured_address: String, now: Instant) -> Self {
         Self {
             configured_address,
@@ -168,7 +174,39 @@ impl NamesrvRegistrationTarget {
         self.connection.as_ref().is_some_and(|c| c.is_open())
     }
 
-    fn failed(&mut self, address: SocketAddr, error: &str) {
+    /// Records a successful registration, and logs it unless it only renews the previous one.
+    fn mark_registered(
+        &mut self,
+        address: SocketAddr,
+        connection: Arc<Connection>,
+        broker_id: i64,
+        topic_change_seq: u64,
+    ) {
+        let outage = self.log_throttle.record_success(Instant::now());
+        if !self.is_registered() || self.registered_broker_id != broker_id {
+            let outage_seconds = outage.map(|outage| outage.as_secs());
+            tracing::info!(%address, broker_id, outage_seconds, "registered with the name server");
+        }
+
+        self.connection = Some(connection);
+        self.registered_broker_id = broker_id;
+        self.registered_topic_change_seq = topic_change_seq;
+        self.retry_delay = FIRST_RETRY;
+    }
+
+    /// Records a failed registration, and schedules the next attempt with exponential backoff.
+    fn schedule_retry(&mut self, address: SocketAddr, error: &RegistrationError, now: Instant) {
+        self.connection = None;
+        self.log_failure(address, &error.to_string());
+        self.must_register_again = false;
+        self.last_reported_master = None;
+        self.next_registration_at = now + self.retry_delay;
+        self.retry_delay = (self.retry_delay * 2).min(LAST_RETRY);
+    }
+
+    /// Logs that the broker is not registered with this name server. Repeated failures are
+    /// throttled.
+    fn log_failure(&mut self, address: SocketAddr, error: &str) {
         if self.log_throttle.record_failure(Instant::now(), error) {
             let name = match address.to_string() {
                 address if address == self.configured_address => address,
@@ -183,27 +221,27 @@ impl NamesrvRegistrationTarget {
 
 /// Why a request of the registrar to a name server failed.
 #[derive(Debug, thiserror::Error)]
-enum NamesrvRegistrationError {
+enum RegistrationError {
     #[error(transparent)]
     Invoke(#[from] InvokeError),
     #[error("code {code} {remark}")]
     Refused { code: i32, remark: String },
-    #[error("answer to a registration: {0}")]
+    #[error("invalid response to a registration: {0}")]
     Body(json::JsonError),
 }
 
 /// Result of a registration with one name server.
-struct NamesrvRegistrationOutcome {
+struct RegistrationOutcome {
     address: SocketAddr,
-    /// The number of the last topic change that it contained.
+    /// The sequence number of the last topic change that the registration contained.
     last_topic_change_seq: u64,
-    /// The broker id that it used.
+    /// The broker id that the registration used.
     broker_id: i64,
-    result: Result<NamesrvRegistrationResponse, NamesrvRegistrationError>,
+    result: Result<RegistrationResponse, RegistrationError>,
 }
 
 /// The response to a registration.
-struct NamesrvRegistrationResponse {
+struct RegistrationResponse {
     connection: Arc<Connection>,
     /// The order topics, if the response contained them.
     order_topics: Option<KVTable>,
@@ -211,40 +249,47 @@ struct NamesrvRegistrationResponse {
     master: Option<MasterAddress>,
 }
 
-/// The master's address according to all name servers: the newest response that has one. If all
-/// responses say that there is no master, it is gone. Without any response nothing changes. The
-/// replication address is kept, as in upstream, so that a restart of a name server does not
-/// interrupt a working stream.
+/// The master's address according to all name servers.
+///
+/// The newest response that names a master wins. If all responses say that there is no master, the
+/// master is gone. Without any response, `previous` stays. The replication address is always kept,
+/// as in upstream, so that a restart of a name server does not interrupt a working stream.
 fn reported_master(
-    words: impl Iterator<Item = (Instant, MasterAddress)>,
-    before: &MasterAddress,
-    own: &str,
+    reports: impl Iterator<Item = (Instant, MasterAddress)>,
+    previous: &MasterAddress,
+    own_address: &str,
 ) -> MasterAddress {
-    let mut nobody = true;
-    let known = words
-        .inspect(|_| nobody = false)
-        .filter(|(_, master)| master.address.as_deref().is_some_and(|a| a != own))
-        .max_by_key(|(when, _)| *when)
-        .map(|(_, master)| master);
-    match known {
-        Some(master) => MasterAddress {
-            ha_address: master.ha_address.or_else(|| before.ha_address.clone()),
+    let mut reports = reports.peekable();
+    if reports.peek().is_none() {
+        return previous.clone();
+    }
+
+    let newest_report = reports
+        .filter(|(_, master)| {
+            master
+                .address
+                .as_deref()
+                .is_some_and(|address| address != own_address)
+        })
+        .max_by_key(|(reported_at, _)| *reported_at);
+    match newest_report {
+        Some((_, master)) => MasterAddress {
+            ha_address: master.ha_address.or_else(|| previous.ha_address.clone()),
             ..master
         },
-        None if nobody => before.clone(),
         None => MasterAddress {
             address: None,
-            ha_address: before.ha_address.clone(),
+            ha_address: previous.ha_address.clone(),
         },
     }
 }
 
-/// How long the name servers have known no master for this slave.
+/// Tracks how long the name servers have known no master for this slave.
 #[derive(Default)]
 struct MissingMasterTracker(Option<(Instant, LogThrottle)>);
 
 impl MissingMasterTracker {
-    /// Notes whether there is no master now. Returns whether that should be logged.
+    /// Records whether the slave lacks a master now. Returns whether that should be logged.
     fn should_log(&mut self, lacks_master: bool, now: Instant) -> bool {
         if !lacks_master {
             self.0 = None;
@@ -255,16 +300,17 @@ impl MissingMasterTracker {
     }
 }
 
-struct NamesrvRegistrationWorker {
+/// The state of the registration thread.
+struct RegistrationWorker {
     broker: Weak<BrokerState>,
     state: Arc<registrar::NamesrvRegistrationState>,
-    /// The list from which `servers` was made.
+    /// The value of `namesrvAddr` from which `servers` was resolved.
     namesrv_addr: String,
-    servers: HashMap<SocketAddr, NamesrvRegistrationTarget>,
+    servers: HashMap<SocketAddr, NameServer>,
     resolver: HostResolver,
     client: RemotingClient,
-    in_flight_registrations: JoinSet<NamesrvRegistrationOutcome>,
-    /// The number of the last topic change that this thread knows.
+    in_flight_registrations: JoinSet<RegistrationOutcome>,
+    /// The sequence number of the last topic change that this thread has received.
     last_topic_change_seq: u64,
     /// Entries of `namesrvAddr` that could not be resolved.
     unresolved_addr_log_throttles: BTreeMap<String, LogThrottle>,
@@ -273,219 +319,295 @@ struct NamesrvRegistrationWorker {
     was_master: bool,
 }
 
-impl NamesrvRegistrationWorker {
+impl RegistrationWorker {
+    /// Handles timers, role changes, finished registrations and commands, until the broker stops.
     async fn run(mut self, mut commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>) {
         let mut next_lookup = Instant::now();
         let mut next_heartbeat = Instant::now();
         let Some(mut roles) = self.broker.upgrade().map(|b| b.node.role.subscribe()) else {
             return;
         };
-        let mut registers_as = identity_of(&roles.borrow_and_update());
+        let mut current_key = registration_key(&roles.borrow_and_update());
+
         loop {
             let Some(broker) = self.broker.upgrade() else {
                 return;
             };
-            let config = broker.node.config();
-            if self.namesrv_addr != config.namesrv_addr {
-                // None of them may arrive at a name server after the broker has left it.
-                self.await_calls(&broker).await;
-                self.namesrv_addr.clone_from(&config.namesrv_addr);
-                self.unresolved_addr_log_throttles.clear();
-                next_lookup = Instant::now();
-            }
-            if Instant::now() >= next_lookup {
-                self.look_up().await;
-                next_lookup = Instant::now() + interval(&broker);
-            }
-            self.await_successor(&broker).await;
-            self.register_due(&broker);
-            if Instant::now() >= next_heartbeat {
-                next_heartbeat = Instant::now() + self.send_heartbeats(&broker);
-                // A connection may have closed.
-                self.publish();
-            }
+            self.run_due_work(&broker, &mut next_lookup, &mut next_heartbeat)
+                .await;
+            // Waiting must not keep the broker alive.
             drop(broker);
-            let idle = self
+
+            let wake_at = self
                 .servers
                 .values()
-                .filter(|s| !s.is_registration_in_flight);
-            let first = next_lookup.min(next_heartbeat);
-            let wake = idle
-                .map(|s| s.next_registration_at)
-                .fold(first, Instant::min);
-            let command = tokio::select! {
-                command = commands.recv() => command,
-                Ok(()) = roles.changed() => {
-                    let now = identity_of(&roles.borrow_and_update());
-                    if now != std::mem::replace(&mut registers_as, now) {
-                        let (id, _) = now;
-                        match id {
-                            ..0 => tracing::info!("leaving the routes until this broker has a role"),
-                            0 => tracing::info!("registering as master"),
-                            _ => tracing::info!(broker_id = id, "registering as slave"),
-                        }
-                        self.all_due();
-                        if let Some(broker) = self.broker.upgrade().filter(|_| id < 0) {
-                            self.unregister(&broker).await;
-                        }
+                .filter(|server| !server.is_registration_in_flight)
+                .map(|server| server.next_registration_at)
+                .fold(next_lookup.min(next_heartbeat), Instant::min);
+            tokio::select! {
+                command = commands.recv() => {
+                    let Some(command) = command else {
+                        return;
+                    };
+                    if self.handle_command(command).await.is_break() {
+                        return;
                     }
-                    continue;
                 }
-                Some(outcome) = self.in_flight_registrations.join_next() => {
-                    if let (Ok(outcome), Some(broker)) = (outcome, self.broker.upgrade()) {
-                        self.note(&broker, outcome);
+                Ok(()) = roles.changed() => {
+                    let new_key = registration_key(&roles.borrow_and_update());
+                    if new_key != current_key {
+                        current_key = new_key;
+                        let (broker_id, _) = new_key;
+                        self.handle_role_change(broker_id).await;
+                    }
+                }
+                Some(joined) = self.in_flight_registrations.join_next() => {
+                    if let (Ok(outcome), Some(broker)) = (joined, self.broker.upgrade()) {
+                        self.handle_outcome(&broker, outcome);
                         if broker.node.role.role() == ReplicaRole::Undecided {
                             // The role became `Undecided` while the registration was in flight.
                             self.unregister(&broker).await;
                         }
                     }
-                    continue;
                 }
-                () = tokio::time::sleep_until(wake) => continue,
-            };
-            let Some(broker) = self.broker.upgrade() else {
-                return;
-            };
-            match command {
-                None => return,
-                Some(NamesrvRegistrarCommand::All) => self.all_due(),
-                Some(NamesrvRegistrarCommand::Topics(topics, number)) => {
-                    self.last_topic_change_seq = number;
-                    self.register_topics(&broker, &topics);
-                    self.publish();
-                }
-                Some(NamesrvRegistrarCommand::Spread(topic)) => {
-                    if broker.node.config().auto_create_topic_on_all_masters {
-                        let servers = self.servers.keys().copied().collect();
-                        let client = self.client.clone();
-                        runtime::task::spawn(propagate_topic(client, servers, broker, topic));
-                    }
-                }
-                Some(NamesrvRegistrarCommand::Stop(done)) => {
-                    self.await_calls(&broker).await;
-                    self.unregister(&broker).await;
-                    self.servers.clear();
-                    self.publish();
-                    let _ = done.send(());
-                    return;
-                }
+                () = tokio::time::sleep_until(wake_at) => {}
             }
         }
     }
 
-    async fn look_up(&mut self) {
-        let names = resolver::addresses(&self.namesrv_addr);
-        if names.is_empty() {
-            // This is logged only once, because a broker may be meant to have no name server.
-            if self
-                .unresolved_addr_log_throttles
-                .insert(String::new(), LogThrottle::default())
-                .is_none()
-            {
-                tracing::warn!(
-                    "no name server is set, so clients do not find this broker's topics. Set namesrvAddr in the file given with -c, the option -n or the variable NAMESRV_ADDR, for example to 10.0.0.1:9876"
-                );
+    /// Runs the lookups, registrations and heartbeats that are due, and schedules the next lookup
+    /// and the next heartbeat.
+    async fn run_due_work(
+        &mut self,
+        broker: &Arc<BrokerState>,
+        next_lookup: &mut Instant,
+        next_heartbeat: &mut Instant,
+    ) {
+        let config = broker.node.config();
+        if self.namesrv_addr != config.namesrv_addr {
+            // No registration may arrive at a name server after the broker has left it.
+            self.await_registrations(broker).await;
+            self.namesrv_addr.clone_from(&config.namesrv_addr);
+            self.unresolved_addr_log_throttles.clear();
+            *next_lookup = Instant::now();
+        }
+        if Instant::now() >= *next_lookup {
+            self.resolve_name_servers().await;
+            *next_lookup = Instant::now() + resolve_interval(broker);
+        }
+
+        self.await_successor(broker).await;
+        self.register_due(broker);
+
+        if Instant::now() >= *next_heartbeat {
+            *next_heartbeat = Instant::now() + self.send_heartbeats(broker);
+            // A connection may have closed.
+            self.publish_status();
+        }
+    }
+
+    /// Schedules registrations with the broker's new id, or unregisters it if it has no role.
+    async fn handle_role_change(&mut self, broker_id: i64) {
+        match broker_id {
+            ..0 => tracing::info!("leaving the routes until this broker has a role"),
+            0 => tracing::info!("registering as master"),
+            _ => tracing::info!(broker_id, "registering as slave"),
+        }
+
+        self.make_all_due();
+        if broker_id < 0
+            && let Some(broker) = self.broker.upgrade()
+        {
+            self.unregister(&broker).await;
+        }
+    }
+
+    /// Carries out a command of the [`NamesrvRegistrar`]. Returns `Break` if the thread must end.
+    async fn handle_command(&mut self, command: NamesrvRegistrarCommand) -> ControlFlow<()> {
+        let Some(broker) = self.broker.upgrade() else {
+            return ControlFlow::Break(());
+        };
+
+        match command {
+            NamesrvRegistrarCommand::All => self.make_all_due(),
+            NamesrvRegistrarCommand::Topics(topics, change_seq) => {
+                self.last_topic_change_seq = change_seq;
+                self.register_topics(&broker, &topics);
+                self.publish_status();
+            }
+            NamesrvRegistrarCommand::Spread(topic) => {
+                if broker.node.config().auto_create_topic_on_all_masters {
+                    let servers = self.servers.keys().copied().collect();
+                    let client = self.client.clone();
+                    runtime::task::spawn(propagate_topic(client, servers, broker, topic));
+                }
+            }
+            NamesrvRegistrarCommand::Stop(reply) => {
+                self.await_registrations(&broker).await;
+                self.unregister(&broker).await;
+                self.servers.clear();
+                self.publish_status();
+                let _ = reply.send(());
+                return ControlFlow::Break(());
             }
         }
+        ControlFlow::Continue(())
+    }
+
+    /// Resolves the names in `namesrvAddr`, and updates the set of name servers.
+    async fn resolve_name_servers(&mut self) {
+        let names = resolver::addresses(&self.namesrv_addr);
+        if names.is_empty() {
+            self.warn_without_name_server();
+        }
+
         let mut lookups = JoinSet::new();
         for name in names.clone() {
             let resolver = self.resolver.clone();
             runtime::task::spawn_in(&mut lookups, async move {
-                let found = tokio::time::timeout(LOOKUP_TIMEOUT, resolver.lookup(&name)).await;
-                let found = found.unwrap_or_else(|_| {
-                    let reason = format!("no answer within {LOOKUP_TIMEOUT:?}");
-                    Err(io::Error::new(io::ErrorKind::TimedOut, reason))
-                });
-                (name, found)
+                let result = tokio::time::timeout(LOOKUP_TIMEOUT, resolver.lookup(&name))
+                    .await
+                    .unwrap_or_else(|_| {
+                        let reason = format!("no answer within {LOOKUP_TIMEOUT:?}");
+                        Err(io::Error::new(io::ErrorKind::TimedOut, reason))
+                    });
+                (name, result)
             });
         }
-        let looked_up = lookups.join_all().await;
+        let results = lookups.join_all().await;
+
         let now = Instant::now();
-        let mut addresses = BTreeMap::new();
-        for (name, found) in looked_up {
-            match found {
-                Ok(found) => {
+        let mut names_by_address = BTreeMap::new();
+        for (name, result) in results {
+            match result {
+                Ok(addresses) => {
                     if self.unresolved_addr_log_throttles.remove(&name).is_some() {
                         tracing::info!("the name server {name} has an address again");
                     }
-                    addresses.extend(found.into_iter().map(|address| (address, name.clone())));
+                    names_by_address
+                        .extend(addresses.into_iter().map(|address| (address, name.clone())));
                 }
-                Err(error) => {
-                    self.note_error(format!("cannot resolve {name}: {error}"));
-                    let log_throttle = self
-                        .unresolved_addr_log_throttles
-                        .entry(name.clone())
-                        .or_default();
-                    if log_throttle.record_failure(now, &error.to_string()) {
-                        tracing::warn!(
-                            "not registered with the name server {name} of namesrvAddr: {error}. Clients that use it do not find this broker's topics. The broker keeps trying. Write host:port, several separated by a semicolon, such as namesrvAddr=10.0.0.1:9876;10.0.0.2:9876"
-                        );
-                    }
-                }
+                Err(error) => self.report_unresolved_name(&name, &error, now),
             }
         }
-        // If a name temporarily cannot be resolved, name servers that answer are kept.
-        let any = !addresses.is_empty();
+
+        self.update_servers(&names, names_by_address, now);
+        self.check_connections(now);
+        self.publish_status();
+    }
+
+    /// Warns that `namesrvAddr` is empty. It warns only once, because that may be intended.
+    fn warn_without_name_server(&mut self) {
+        let is_first_warning = self
+            .unresolved_addr_log_throttles
+            .insert(String::new(), LogThrottle::default())
+            .is_none();
+        if is_first_warning {
+            tracing::warn!(
+                "no name server is set, so clients do not find this broker's topics. Set namesrvAddr in the file given with -c, the option -n or the variable NAMESRV_ADDR, for example to 10.0.0.1:9876"
+            );
+        }
+    }
+
+    /// Records and logs that an entry of `namesrvAddr` cannot be resolved.
+    fn report_unresolved_name(&mut self, name: &str, error: &io::Error, now: Instant) {
+        self.set_last_error(format!("cannot resolve {name}: {error}"));
+
+        let log_throttle = self
+            .unresolved_addr_log_throttles
+            .entry(name.to_owned())
+            .or_default();
+        if log_throttle.record_failure(now, &error.to_string()) {
+            tracing::warn!(
+                "not registered with the name server {name} of namesrvAddr: {error}. Clients that use it do not find this broker's topics. The broker keeps trying. Write host:port, several separated by a semicolon, such as namesrvAddr=10.0.0.1:9876;10.0.0.2:9876"
+            );
+        }
+    }
+
+    /// Adds the name servers that the configured `names` have resolved to, and removes obsolete
+    /// ones.
+    fn update_servers(
+        &mut self,
+        names: &[String],
+        names_by_address: BTreeMap<SocketAddr, String>,
+        now: Instant,
+    ) {
+        let is_nothing_resolved = names_by_address.is_empty();
         self.servers.retain(|address, server| {
-            if let Some(name) = addresses.get(address) {
+            if let Some(name) = names_by_address.get(address) {
                 server.configured_address.clone_from(name);
                 return true;
             }
-            let kept =
-                names.contains(&server.configured_address) && (!any || server.is_registered());
-            if !kept {
+
+            // A lookup may fail temporarily, so a name server that still answers is kept.
+            let is_configured = names.contains(&server.configured_address);
+            let is_kept = is_configured && (is_nothing_resolved || server.is_registered());
+            if !is_kept {
                 tracing::info!("no longer using the name server {address}");
-                // The name server then removes this broker.
+                // Closing the connection makes the name server remove this broker.
                 if let Some(connection) = &server.connection {
                     connection.close();
                 }
             }
-            kept
+            is_kept
         });
-        for (address, name) in addresses {
+
+        for (address, name) in names_by_address {
             self.servers.entry(address).or_insert_with(|| {
                 tracing::info!("using the name server {address}");
-                NamesrvRegistrationTarget::new(name, now)
+                NameServer::new(name, now)
             });
         }
-        let mut lost = None;
-        for (address, server) in &mut self.servers {
-            if server.connection.take_if(|c| !c.is_open()).is_some() {
-                server.failed(*address, "the connection was closed");
-                server.next_registration_at = now;
-                lost = Some(format!("{address}: connection closed"));
-            }
-        }
-        if let Some(error) = lost {
-            self.note_error(error);
-        }
-        self.publish();
     }
 
-    /// A former master stays in the routes until its successor has taken its place, because it can
-    /// forward requests. A client that found no master would keep that route for 30 s.
+    /// Schedules a new registration with each name server whose connection has closed.
+    fn check_connections(&mut self, now: Instant) {
+        let mut last_error = None;
+        for (address, server) in &mut self.servers {
+            if server.connection.take_if(|c| !c.is_open()).is_some() {
+                server.log_failure(*address, "the connection was closed");
+                server.next_registration_at = now;
+                last_error = Some(format!("{address}: connection closed"));
+            }
+        }
+        if let Some(error) = last_error {
+            self.set_last_error(error);
+        }
+    }
+
+    /// If this broker has just stopped being master, waits until the name servers show its
+    /// successor.
+    ///
+    /// The former master stays in the routes until then, because it can forward requests. A client
+    /// that found no master would keep that route for 30 s.
     async fn await_successor(&mut self, broker: &BrokerState) {
         if !self.is_former_master(&broker.node.role.current()) {
             return;
         }
         self.was_master = false;
-        let limit = broker.node.settings.election_timeout.duration();
+
+        let election_timeout = broker.node.settings.election_timeout.duration();
         let mut waits = JoinSet::new();
         for (address, _) in self.servers.iter().filter(|(_, s)| s.is_registered()) {
             let client = self.client.clone();
             let address = address.to_string();
             let name = broker.node.name().to_owned();
-            let own = broker.node.address();
+            let own_address = broker.node.address();
             runtime::task::spawn_in(&mut waits, async move {
-                while master_at(&client, &address, &name, limit).await.as_ref() == Some(&own) {
+                while master_at(&client, &address, &name, election_timeout)
+                    .await
+                    .as_ref()
+                    == Some(&own_address)
+                {
                     tokio::time::sleep(SUCCESSOR_POLL_INTERVAL).await;
                 }
             });
         }
+
         let mut roles = broker.node.role.subscribe();
         let cannot_forward = async {
             // A successor that fails at once is replaced after one timeout.
-            tokio::time::sleep(2 * limit).await;
+            tokio::time::sleep(2 * election_timeout).await;
             let mut roles = broker.node.role.subscribe();
             let _ = roles.wait_for(|role| role.master.address.is_none()).await;
         };
@@ -502,7 +624,8 @@ impl NamesrvRegistrationWorker {
         self.was_master && role.role != ReplicaRole::Master
     }
 
-    fn all_due(&mut self) {
+    /// Schedules a complete registration with every name server as soon as possible.
+    fn make_all_due(&mut self) {
         let now = Instant::now();
         for server in self.servers.values_mut() {
             server.next_registration_at = now;
@@ -510,86 +633,102 @@ impl NamesrvRegistrationWorker {
         }
     }
 
+    /// Starts a complete registration with each name server for which one is due.
     fn register_due(&mut self, broker: &Arc<BrokerState>) {
         let now = Instant::now();
         let role = broker.node.role.current();
         if role.role == ReplicaRole::Undecided {
-            let later = now + LAST_RETRY;
-            self.servers
-                .values_mut()
-                .for_each(|s| s.next_registration_at = s.next_registration_at.max(later));
+            let retry_at = now + LAST_RETRY;
+            for server in self.servers.values_mut() {
+                server.next_registration_at = server.next_registration_at.max(retry_at);
+            }
             return;
         }
-        let due = |server: &NamesrvRegistrationTarget| {
+
+        let is_due = |server: &NameServer| {
             !server.is_registration_in_flight && server.next_registration_at <= now
         };
-        if !self.servers.values().any(due) || self.is_former_master(&role) {
+        if !self.servers.values().any(is_due) || self.is_former_master(&role) {
             return;
         }
+
         self.was_master = role.role == ReplicaRole::Master && broker.node.elects_master();
-        let full = NamesrvRegistrationRequest::new(
+        let registration = Registration::new(
             broker,
             &role,
-            RegistrationTopicSelection::All,
+            TopicSelection::All,
             self.last_topic_change_seq,
         );
         // A slave learns its master's address only from the response to a complete registration. In
         // a dledger group the master must always register completely, because another member that
         // had not yet noticed its replacement may have registered as master since.
-        let ask_first = !broker.node.config().force_register
+        let may_skip_registration = !broker.node.config().force_register
             && role.role == ReplicaRole::Master
             && !broker.node.elects_master();
+
         for (&address, server) in &mut self.servers {
-            if due(server) {
-                server.is_registration_in_flight = true;
-                server.changed_topics.clear();
-                let known = server.is_registered() && server.registered_broker_id == role.broker_id;
-                let first = match known {
-                    true if full.needs_frames() => RegistrationVersionCheckMode::Ask,
-                    true if ask_first => RegistrationVersionCheckMode::AskOnly,
-                    _ => RegistrationVersionCheckMode::Tell,
-                };
-                let call = full
-                    .clone()
-                    .send(self.client.clone(), address, timeout(broker), first);
-                runtime::task::spawn_in(&mut self.in_flight_registrations, call);
+            if !is_due(server) {
+                continue;
             }
+            server.is_registration_in_flight = true;
+            server.changed_topics.clear();
+
+            let knows_broker =
+                server.is_registered() && server.registered_broker_id == role.broker_id;
+            let version_check = if knows_broker && registration.needs_frames() {
+                VersionCheck::ThenKeepalive
+            } else if knows_broker && may_skip_registration {
+                VersionCheck::Only
+            } else {
+                VersionCheck::Skip
+            };
+            let call = registration.clone().send(
+                self.client.clone(),
+                address,
+                registration_timeout(broker),
+                version_check,
+            );
+            runtime::task::spawn_in(&mut self.in_flight_registrations, call);
         }
     }
 
     /// Sends BROKER_HEARTBEAT (904) to the name servers, if acting masters are enabled. Name
-    /// servers of 4.x ignore it, and expect only a registration every 120 s. Returns the time to
-    /// the next call.
+    /// servers of 4.x ignore it, and only expect a registration every 120 s. Returns the delay
+    /// until the next heartbeat.
     fn send_heartbeats(&self, broker: &BrokerState) -> Duration {
         let config = broker.node.config();
-        let every = u64::try_from(config.broker_heartbeat_interval).unwrap_or(1_000);
-        let every = Duration::from_millis(every);
+        let period_ms = u64::try_from(config.broker_heartbeat_interval).unwrap_or(1_000);
+        let period = Duration::from_millis(period_ms);
         let role = broker.node.role.current();
         if !config.enable_slave_acting_master || role.role == ReplicaRole::Undecided {
-            return every;
+            return period;
         }
+
         let servers = self.servers.values().filter(|s| s.is_registered());
         for connection in servers.filter_map(|server| server.connection.as_ref()) {
             let heartbeat = RemotingCommand::request(request_code::BROKER_HEARTBEAT);
-            connection.oneway(identity(heartbeat, broker, role.broker_id));
+            connection.oneway(with_identity(heartbeat, broker, role.broker_id));
         }
-        every
+        period
     }
 
+    /// Registers changed topics with every name server that already has the complete table.
     fn register_topics(&mut self, broker: &Arc<BrokerState>, topics: &[String]) {
         let role = broker.node.role.current();
         if role.role == ReplicaRole::Undecided {
             return;
         }
-        let some = NamesrvRegistrationRequest::new(
+
+        let registration = Registration::new(
             broker,
             &role,
-            RegistrationTopicSelection::Some(topics),
+            TopicSelection::Some(topics),
             self.last_topic_change_seq,
         );
-        if some.topics.is_empty() || self.is_former_master(&role) {
-            return self.all_due();
+        if registration.topics.is_empty() || self.is_former_master(&role) {
+            return self.make_all_due();
         }
+
         for (&address, server) in &mut self.servers {
             if server.is_registration_in_flight {
                 server.changed_topics.extend(topics.iter().cloned());
@@ -597,11 +736,11 @@ impl NamesrvRegistrationWorker {
                 // Name servers without a complete table are skipped: they get one soon, and would
                 // refuse a registration with a single topic.
                 server.is_registration_in_flight = true;
-                let call = some.clone().send(
+                let call = registration.clone().send(
                     self.client.clone(),
                     address,
-                    timeout(broker),
-                    RegistrationVersionCheckMode::Tell,
+                    registration_timeout(broker),
+                    VersionCheck::Skip,
                 );
                 runtime::task::spawn_in(&mut self.in_flight_registrations, call);
             }
@@ -609,7 +748,7 @@ impl NamesrvRegistrationWorker {
     }
 
     /// Sends a name server the topics that changed while the last registration was in flight.
-    fn register_rest(&mut self, broker: &BrokerState, address: SocketAddr) {
+    fn register_deferred_topics(&mut self, broker: &BrokerState, address: SocketAddr) {
         let role = broker.node.role.current();
         let is_former_master = self.is_former_master(&role);
         let Some(server) = self.servers.get_mut(&address) else {
@@ -621,32 +760,34 @@ impl NamesrvRegistrationWorker {
         if topics.is_empty() {
             return;
         }
-        let some = NamesrvRegistrationRequest::new(
+
+        let registration = Registration::new(
             broker,
             &role,
-            RegistrationTopicSelection::Some(&topics),
+            TopicSelection::Some(&topics),
             self.last_topic_change_seq,
         );
-        if some.topics.is_empty() || is_former_master {
+        if registration.topics.is_empty() || is_former_master {
             server.next_registration_at = Instant::now();
             return;
         }
+
         server.is_registration_in_flight = true;
-        let call = some.send(
+        let call = registration.send(
             self.client.clone(),
             address,
-            timeout(broker),
-            RegistrationVersionCheckMode::Tell,
+            registration_timeout(broker),
+            VersionCheck::Skip,
         );
         runtime::task::spawn_in(&mut self.in_flight_registrations, call);
     }
 
-    fn note(&mut self, broker: &BrokerState, outcome: NamesrvRegistrationOutcome) {
-        let period = u64::try_from(broker.node.config().register_name_server_period).unwrap_or(0);
-        let period = Duration::from_millis(period.clamp(*PERIOD_MS.start(), *PERIOD_MS.end()));
-        let NamesrvRegistrationOutcome {
+    /// Updates the state of a name server after a registration with it has finished.
+    fn handle_outcome(&mut self, broker: &BrokerState, outcome: RegistrationOutcome) {
+        let period = registration_period(broker);
+        let RegistrationOutcome {
             address,
-            last_topic_change_seq: last_topic_change,
+            last_topic_change_seq,
             broker_id,
             result,
         } = outcome;
@@ -656,93 +797,91 @@ impl NamesrvRegistrationWorker {
         let now = Instant::now();
         let role = broker.node.role.current();
         server.is_registration_in_flight = false;
-        match result {
-            Ok(registered) => {
-                let down = server.log_throttle.record_success(Instant::now());
-                if !server.is_registered() || server.registered_broker_id != broker_id {
-                    let outage_seconds = down.map(|outage| outage.as_secs());
-                    tracing::info!(%address, broker_id, outage_seconds, "registered with the name server");
-                }
-                server.connection = Some(registered.connection);
-                server.registered_broker_id = broker_id;
-                server.registered_topic_change_seq = last_topic_change;
-                server.retry_delay = FIRST_RETRY;
-                let looks_for_master = role.role == ReplicaRole::Slave
-                    && registered
-                        .master
-                        .as_ref()
-                        .is_some_and(|m| m.address.is_none());
-                if let Some(master) = registered.master {
-                    server.last_reported_master = Some((now, master));
-                }
-                // The role may have changed while the registration was in flight.
-                let again =
-                    std::mem::take(&mut server.must_register_again) || broker_id != role.broker_id;
-                server.next_registration_at = if again {
-                    now
-                } else if looks_for_master {
-                    now + MASTER_LOOKUP_INTERVAL
-                } else {
-                    now + period
-                };
-                if let Some(ordered) = registered
-                    .order_topics
-                    .filter(|_| role.role == ReplicaRole::Master)
-                {
-                    broker.metadata.topics.update_order_topics(&ordered.table);
-                }
-                self.state
-                    .has_ever_registered
-                    .store(true, Ordering::Release);
-                self.learn_master(broker);
-                if !again {
-                    self.register_rest(broker, address);
-                }
-            }
+
+        let response = match result {
+            Ok(response) => response,
             Err(error) => {
-                server.connection = None;
-                server.failed(address, &error.to_string());
-                server.must_register_again = false;
-                server.last_reported_master = None;
-                server.next_registration_at = now + server.retry_delay;
-                server.retry_delay = (server.retry_delay * 2).min(LAST_RETRY);
-                self.note_error(format!("{address}: {error}"));
+                server.schedule_retry(address, &error, now);
+                self.set_last_error(format!("{address}: {error}"));
+                self.publish_status();
+                return;
             }
+        };
+        server.mark_registered(
+            address,
+            response.connection,
+            broker_id,
+            last_topic_change_seq,
+        );
+
+        let mut is_master_unknown = false;
+        if let Some(master) = response.master {
+            is_master_unknown = role.role == ReplicaRole::Slave && master.address.is_none();
+            server.last_reported_master = Some((now, master));
         }
-        self.publish();
+
+        // The role may have changed while the registration was in flight.
+        let is_stale = server.must_register_again || broker_id != role.broker_id;
+        server.must_register_again = false;
+        server.next_registration_at = if is_stale {
+            now
+        } else if is_master_unknown {
+            now + MASTER_LOOKUP_INTERVAL
+        } else {
+            now + period
+        };
+
+        if role.role == ReplicaRole::Master
+            && let Some(order_topics) = response.order_topics
+        {
+            broker
+                .metadata
+                .topics
+                .update_order_topics(&order_topics.table);
+        }
+        self.state
+            .has_ever_registered
+            .store(true, Ordering::Release);
+        self.learn_master(broker);
+        if !is_stale {
+            self.register_deferred_topics(broker, address);
+        }
+        self.publish_status();
     }
 
-    /// Sets a slave's master in its role, from the responses of the name servers. In elected
-    /// modes the election decides.
+    /// Updates a slave's master address from the responses of the name servers. Does nothing if the
+    /// master is elected, because then the election decides.
     fn learn_master(&mut self, broker: &BrokerState) {
-        let words = self
+        if broker.node.elects_master() {
+            return;
+        }
+
+        let reports = self
             .servers
             .values()
             .filter(|s| s.is_registered())
             .filter_map(|s| s.last_reported_master.clone());
-        if broker.node.elects_master() {
-            return;
-        }
-        Leadership::of(broker).update_master(|known| {
-            let reported = reported_master(words, known, &broker.node.address());
+        Leadership::of(broker).update_master(|current_master| {
+            let reported = reported_master(reports, current_master, &broker.node.address());
             // A name server that has just restarted does not know the master for a while. If the
             // master answers this slave, its address is kept.
             let is_kept = reported.address.is_none() && broker.metadata_sync.is_master_reachable();
-            if !is_kept && *known != reported {
+            if !is_kept && *current_master != reported {
                 match &reported.address {
                     Some(master) => {
                         tracing::info!("the name servers say that the master is {master}")
                     }
                     None => tracing::info!("the name servers know no master of this group"),
                 }
-                *known = reported;
+                *current_master = reported;
             }
         });
+
         self.warn_without_master(broker, Instant::now());
     }
 
-    /// Warns when a slave has had no master for a while. Often its `brokerName` is not that of its
-    /// master.
+    /// Warns when a slave has had no master for a while. A common cause is that its `brokerName`
+    /// differs from its master's.
     fn warn_without_master(&mut self, broker: &BrokerState, now: Instant) {
         let role = broker.node.role.current();
         let lacks_master = role.role == ReplicaRole::Slave
@@ -758,13 +897,13 @@ impl NamesrvRegistrationWorker {
 
     /// Waits for registrations in flight, so that none of them arrives after the unregistration,
     /// and so that their broker ids are known.
-    async fn await_calls(&mut self, broker: &BrokerState) {
-        let until = Instant::now() + UNREGISTER_TIMEOUT;
-        while let Ok(Some(call)) =
-            tokio::time::timeout_at(until, self.in_flight_registrations.join_next()).await
+    async fn await_registrations(&mut self, broker: &BrokerState) {
+        let deadline = Instant::now() + UNREGISTER_TIMEOUT;
+        while let Ok(Some(joined)) =
+            tokio::time::timeout_at(deadline, self.in_flight_registrations.join_next()).await
         {
-            if let Ok(outcome) = call {
-                self.note(broker, outcome);
+            if let Ok(outcome) = joined {
+                self.handle_outcome(broker, outcome);
             }
         }
     }
@@ -776,110 +915,126 @@ impl NamesrvRegistrationWorker {
     /// own, which removes only its own address from id 0, and then unregisters that id.
     async fn unregister(&mut self, broker: &BrokerState) {
         self.await_successor(broker).await;
-        let mut calls = JoinSet::new();
-        let own = broker
-            .node
-            .settings
-            .dledger
-            .as_ref()
-            .map(|group| ReplicaRoleAndMasterInfo {
+
+        let member_registration = broker.node.settings.dledger.as_ref().map(|group| {
+            let role = ReplicaRoleAndMasterInfo {
                 broker_id: i64::try_from(group.self_id).unwrap_or(i64::MAX),
                 ..ReplicaRoleAndMasterInfo::clone(&broker.node.role.current())
-            });
-        let as_itself = own.map(|role| {
-            NamesrvRegistrationRequest::new(
+            };
+            Registration::new(
                 broker,
                 &role,
-                RegistrationTopicSelection::Some(&[]),
+                TopicSelection::Some(&[]),
                 self.last_topic_change_seq,
             )
         });
+
+        let mut calls = JoinSet::new();
         for (&address, server) in self.servers.iter_mut().filter(|(_, s)| s.is_registered()) {
-            let first = as_itself
+            let id_change = member_registration
                 .clone()
-                .filter(|own| own.broker_id != server.registered_broker_id);
-            let known_as = first
+                .filter(|registration| registration.broker_id != server.registered_broker_id);
+            let broker_id = id_change
                 .as_ref()
-                .map_or(server.registered_broker_id, |own| own.broker_id);
-            let command = identity(
+                .map_or(server.registered_broker_id, |registration| {
+                    registration.broker_id
+                });
+            let command = with_identity(
                 RemotingCommand::request(request_code::UNREGISTER_BROKER),
                 broker,
-                known_as,
+                broker_id,
             );
             server.connection = None;
             server.last_reported_master = None;
+
             let client = self.client.clone();
             runtime::task::spawn_in(&mut calls, async move {
-                let to = address.to_string();
-                let leave = async {
-                    if let Some(first) = first {
-                        call(&client, &to, first.keepalive_request(), UNREGISTER_TIMEOUT).await?;
+                let name_server = address.to_string();
+                let unregistration = async {
+                    if let Some(registration) = id_change {
+                        let request = registration.keepalive_request();
+                        call(&client, &name_server, request, UNREGISTER_TIMEOUT).await?;
                     }
-                    call(&client, &to, command, UNREGISTER_TIMEOUT).await
+                    call(&client, &name_server, command, UNREGISTER_TIMEOUT).await
                 };
-                (address, leave.await)
+                (address, unregistration.await)
             });
         }
-        while let Some(call) = calls.join_next().await {
-            if let Ok((address, Err(error))) = call {
+
+        while let Some(joined) = calls.join_next().await {
+            if let Ok((address, Err(error))) = joined {
                 tracing::warn!(%address, %error, "could not unregister");
             }
         }
-        self.publish();
+        self.publish_status();
     }
 
-    fn publish(&self) {
-        let registered = self.servers.values().filter(|s| s.is_registered()).count();
+    /// Publishes the progress of the registrations to other threads, and wakes those that wait for
+    /// their topic changes to be registered.
+    fn publish_status(&self) {
+        let registered_count = self.servers.values().filter(|s| s.is_registered()).count();
         self.state
             .known_server_count
             .store(self.servers.len(), Ordering::Release);
         self.state
             .registered_server_count
-            .store(registered, Ordering::Release);
-        if registered == self.servers.len() {
+            .store(registered_count, Ordering::Release);
+        if registered_count == self.servers.len() {
             *self.state.last_error.lock() = None;
         }
+
         // Without a name server there is nothing to wait for.
-        let last_change = self
+        let change_seqs = self
             .servers
             .values()
             .filter(|s| s.is_registered())
             .map(|s| s.registered_topic_change_seq);
-        let settled = last_change.min().unwrap_or(self.last_topic_change_seq);
+        let registered_seq = change_seqs.min().unwrap_or(self.last_topic_change_seq);
         self.state
             .registered_topic_change_count
-            .store(settled, Ordering::Release);
+            .store(registered_seq, Ordering::Release);
         self.state.topic_changes_registered.notify_waiters();
     }
 
-    fn note_error(&self, error: String) {
+    fn set_last_error(&self, error: String) {
         *self.state.last_error.lock() = Some(error);
     }
 }
 
-/// When this value changes, the broker registers again: its id, and the term of a master. A leader
-/// that was elected again may have lost its registration to another member in between, without
-/// noticing it.
-fn identity_of(role: &ReplicaRoleAndMasterInfo) -> (i64, u64) {
+/// The values whose change requires a new registration: the broker id, and the term of a master. A
+/// leader that was elected again may have lost its registration to another member in between,
+/// without noticing it.
+fn registration_key(role: &ReplicaRoleAndMasterInfo) -> (i64, u64) {
     match role.role {
         ReplicaRole::Master => (role.broker_id, role.term),
         ReplicaRole::Slave | ReplicaRole::Undecided => (role.broker_id, 0),
     }
 }
 
-fn interval(broker: &BrokerState) -> Duration {
+fn resolve_interval(broker: &BrokerState) -> Duration {
     Duration::from_millis(
         u64::try_from(broker.node.settings.raw_config.namesrv_resolve_interval_ms).unwrap_or(2_000),
     )
 }
 
-fn timeout(broker: &BrokerState) -> Duration {
+fn registration_timeout(broker: &BrokerState) -> Duration {
     Duration::from_millis(
         u64::try_from(broker.node.config().register_broker_timeout_mills).unwrap_or(6_000),
     )
 }
 
-fn identity(command: RemotingCommand, broker: &BrokerState, broker_id: i64) -> RemotingCommand {
+/// The interval of complete registrations: `registerNameServerPeriod`, within upstream's limits.
+fn registration_period(broker: &BrokerState) -> Duration {
+    let period_ms = u64::try_from(broker.node.config().register_name_server_period).unwrap_or(0);
+    Duration::from_millis(period_ms.clamp(*PERIOD_MS.start(), *PERIOD_MS.end()))
+}
+
+/// Adds the fields that identify this broker to a request to a name server.
+fn with_identity(
+    command: RemotingCommand,
+    broker: &BrokerState,
+    broker_id: i64,
+) -> RemotingCommand {
     let config = &broker.node.settings.raw_config;
     command
         .with_ext("brokerName", config.broker_name.as_str())
@@ -890,101 +1045,101 @@ fn identity(command: RemotingCommand, broker: &BrokerState, broker_id: i64) -> R
 
 /// The topics in a registration.
 #[derive(Clone, Copy)]
-enum RegistrationTopicSelection<'a> {
+enum TopicSelection<'a> {
     All,
     Some(&'a [String]),
 }
 
-/// What a registration begins with.
+/// Whether a registration first asks if the name server already has this version of the topic
+/// table.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RegistrationVersionCheckMode {
-    /// Nothing: all topics are sent.
-    Tell,
-    /// A request that asks whether the name server has this version of the table. If so, only a
-    /// registration without topics follows.
-    Ask,
-    /// The same, but nothing follows.
-    AskOnly,
+enum VersionCheck {
+    /// Do not ask: the topics are always sent.
+    Skip,
+    /// Ask. If the name server has the version, only a registration without topics follows.
+    ThenKeepalive,
+    /// Ask. If the name server has the version, no registration follows.
+    Only,
 }
 
 /// One registration. Its frames are encoded when they are sent, so that a large table is never in
 /// memory as text.
 #[derive(Clone)]
-struct NamesrvRegistrationRequest {
-    /// The number of the last topic change that it contains.
+struct Registration {
+    /// The sequence number of the last topic change that this registration contains.
     last_topic_change_seq: u64,
-    /// The broker id that it uses.
+    /// The broker id that this registration uses.
     broker_id: i64,
     /// The request without its body.
     command: RemotingCommand,
     version_query: RemotingCommand,
     version: DataVersion,
-    /// Sorted by name.
+    /// The topics to register, sorted by name.
     topics: Arc<[Arc<Topic>]>,
     has_all_topics: bool,
     /// `brokerPermission`, which limits the permissions of every topic.
     broker_permission: i32,
 }
 
-impl NamesrvRegistrationRequest {
+impl Registration {
     fn new(
         broker: &BrokerState,
         role: &ReplicaRoleAndMasterInfo,
-        scope: RegistrationTopicSelection<'_>,
-        last_topic_change: u64,
+        selection: TopicSelection<'_>,
+        topic_change_seq: u64,
     ) -> Self {
         let table = broker.metadata.topics.snapshot();
-        let topics: Arc<[Arc<Topic>]> = match scope {
-            RegistrationTopicSelection::All => table.sorted().into(),
-            RegistrationTopicSelection::Some(names) => {
-                let names: BTreeSet<&String> = names.iter().collect();
-                names
+        let topics: Arc<[Arc<Topic>]> = match selection {
+            TopicSelection::All => table.sorted().into(),
+            TopicSelection::Some(names) => {
+                let sorted_names: BTreeSet<&String> = names.iter().collect();
+                sorted_names
                     .into_iter()
                     .filter_map(|name| table.get(name))
                     .cloned()
                     .collect()
             }
         };
+
         let config = broker.node.config();
-        let acting = config.enable_slave_acting_master;
+        let is_acting_master_enabled = config.enable_slave_acting_master;
         let broker_id = role.broker_id;
         // A name server of 5.x does not replace a master by one of an older term.
         let version = DataVersion {
             state_version: i64::try_from(role.term).unwrap_or(i64::MAX),
             ..*table.version()
         };
-        let version_query = identity(
+        let version_query = with_identity(
             RemotingCommand::request(request_code::QUERY_DATA_VERSION),
             broker,
             broker_id,
         )
         .json_body(&version);
-        let command = identity(
+
+        let mut command = with_identity(
             RemotingCommand::request(request_code::REGISTER_BROKER),
             broker,
             broker_id,
         )
         .with_ext("haServerAddr", broker.node.ha_address())
         .with_ext("compressed", "false")
-        .with_ext("enableActingMaster", acting.to_string());
-        let command = match config.grpc_server_port {
-            0 => command,
-            port => command.with_ext(GRPC_PORT_FIELD, port.to_string()),
-        };
-        let command = if acting {
+        .with_ext("enableActingMaster", is_acting_master_enabled.to_string());
+        if config.grpc_server_port != 0 {
+            command = command.with_ext(GRPC_PORT_FIELD, config.grpc_server_port.to_string());
+        }
+        if is_acting_master_enabled {
             let timeout = config.broker_not_active_timeout_millis;
-            command.with_ext("heartbeatTimeoutMillis", timeout.to_string())
-        } else {
-            command
-        };
+            command = command.with_ext("heartbeatTimeoutMillis", timeout.to_string());
+        }
+
         Self {
-            last_topic_change_seq: last_topic_change,
+            last_topic_change_seq: topic_change_seq,
             broker_id,
             command,
             version_query,
             version,
             topics,
-            has_all_topics: matches!(scope, RegistrationTopicSelection::All),
+            has_all_topics: matches!(selection, TopicSelection::All),
             broker_permission: config.broker_permission,
         }
     }
@@ -994,8 +1149,8 @@ impl NamesrvRegistrationRequest {
         frame_end(&self.topics, 0) < self.topics.len()
     }
 
-    /// Encodes the frame that begins with the topic `start`. Also returns the beginning of the next
-    /// frame.
+    /// Encodes the frame that begins with the topic at index `start`. Also returns the index at
+    /// which the next frame begins.
     fn frame(&self, start: usize) -> (RemotingCommand, usize) {
         let end = frame_end(&self.topics, start);
         let mut version = self.version;
@@ -1004,10 +1159,12 @@ impl NamesrvRegistrationRequest {
             // after the last frame.
             version.counter = -1 - i64::try_from(start).unwrap_or(0);
         }
-        let mut command = self.filled(version, &self.topics[start..end]);
+
+        // A part of the complete table states which range of names it covers.
+        let mut command = self.request_with_topics(version, &self.topics[start..end]);
         if self.has_all_topics && end - start < self.topics.len() {
-            if let Some(before) = start.checked_sub(1) {
-                command = command.with_ext(TABLE_AFTER, self.topics[before].name());
+            if let Some(previous) = start.checked_sub(1) {
+                command = command.with_ext(TABLE_AFTER, self.topics[previous].name());
             }
             if end < self.topics.len() {
                 command = command.with_ext(TABLE_UP_TO, self.topics[end - 1].name());
@@ -1018,16 +1175,21 @@ impl NamesrvRegistrationRequest {
 
     /// A registration without topics: it only says that the broker is alive.
     fn keepalive_request(&self) -> RemotingCommand {
-        self.filled(self.version, &[])
+        self.request_with_topics(self.version, &[])
     }
 
-    fn filled(&self, data_version: DataVersion, topics: &[Arc<Topic>]) -> RemotingCommand {
+    /// Encodes a REGISTER_BROKER request with this version and these topics.
+    fn request_with_topics(
+        &self,
+        data_version: DataVersion,
+        topics: &[Arc<Topic>],
+    ) -> RemotingCommand {
         let read_write = perm::READ | perm::WRITE;
-        let restricted = self.broker_permission & read_write != read_write;
-        let row = |topic: &Arc<Topic>| {
+        let is_restricted = self.broker_permission & read_write != read_write;
+        let table_entry = |topic: &Arc<Topic>| {
             let mut config = topic.config.clone();
             config.mapping_detail = None;
-            if restricted {
+            if is_restricted {
                 config.perm &= self.broker_permission;
             }
             (config.topic_name.clone(), config)
@@ -1039,15 +1201,17 @@ impl NamesrvRegistrationRequest {
                 Some((topic.name().to_owned(), mapping.info()))
             })
             .collect();
+
         let body = RegisterBrokerBody {
             topic_config_serialize_wrapper: TopicConfigSerializeWrapper {
                 data_version,
-                topic_config_table: topics.iter().map(row).collect(),
+                topic_config_table: topics.iter().map(table_entry).collect(),
                 topic_queue_mapping_info_map: (!mappings.is_empty()).then_some(mappings),
                 ..Default::default()
             },
             ..Default::default()
         };
+
         let bytes = json::to_vec(&body, json::MessageQueueJsonKeyStyle::Escaped);
         let crc = body_crc(&bytes);
         self.command
@@ -1061,14 +1225,14 @@ impl NamesrvRegistrationRequest {
         client: RemotingClient,
         address: SocketAddr,
         timeout: Duration,
-        first: RegistrationVersionCheckMode,
-    ) -> NamesrvRegistrationOutcome {
-        NamesrvRegistrationOutcome {
+        version_check: VersionCheck,
+    ) -> RegistrationOutcome {
+        RegistrationOutcome {
             address,
             last_topic_change_seq: self.last_topic_change_seq,
             broker_id: self.broker_id,
             result: self
-                .try_send(&client, &address.to_string(), timeout, first)
+                .try_send(&client, &address.to_string(), timeout, version_check)
                 .await,
         }
     }
@@ -1078,37 +1242,33 @@ impl NamesrvRegistrationRequest {
         client: &RemotingClient,
         address: &str,
         timeout: Duration,
-        first: RegistrationVersionCheckMode,
-    ) -> Result<NamesrvRegistrationResponse, NamesrvRegistrationError> {
+        version_check: VersionCheck,
+    ) -> Result<RegistrationResponse, RegistrationError> {
         let connection = client.connection(address).await?;
-        let mut is_known = false;
-        let mut next = 0;
-        if first != RegistrationVersionCheckMode::Tell {
+
+        let mut has_current_version = false;
+        if version_check != VersionCheck::Skip {
             let response = call(client, address, self.version_query.clone(), timeout).await?;
-            is_known = response.ext("changed") == Some("false");
+            has_current_version = response.ext("changed") == Some("false");
         }
-        let response = match is_known {
-            true if first == RegistrationVersionCheckMode::AskOnly => {
-                return Ok(NamesrvRegistrationResponse {
-                    connection,
-                    order_topics: None,
-                    master: None,
-                });
-            }
-            true => call(client, address, self.keepalive_request(), timeout).await?,
-            false => loop {
-                let (command, end) = self.frame(next);
-                let response = call(client, address, command, timeout).await?;
-                next = end;
-                if next >= self.topics.len() {
-                    break response;
-                }
-            },
+        if has_current_version && version_check == VersionCheck::Only {
+            return Ok(RegistrationResponse {
+                connection,
+                order_topics: None,
+                master: None,
+            });
+        }
+
+        let response = if has_current_version {
+            call(client, address, self.keepalive_request(), timeout).await?
+        } else {
+            self.send_frames(client, address, timeout).await?
         };
+
         let order_topics = if response.body.is_empty() {
             None
         } else {
-            Some(json::from_slice(&response.body).map_err(NamesrvRegistrationError::Body)?)
+            Some(json::from_slice(&response.body).map_err(RegistrationError::Body)?)
         };
         let ext_field = |field| {
             response
@@ -1116,7 +1276,7 @@ impl NamesrvRegistrationRequest {
                 .filter(|a| !a.is_empty())
                 .map(str::to_owned)
         };
-        Ok(NamesrvRegistrationResponse {
+        Ok(RegistrationResponse {
             connection,
             order_topics,
             master: Some(MasterAddress {
@@ -1125,19 +1285,38 @@ impl NamesrvRegistrationRequest {
             }),
         })
     }
+
+    /// Sends the topics frame by frame, and returns the response to the last frame.
+    async fn send_frames(
+        &self,
+        client: &RemotingClient,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<RemotingCommand, RegistrationError> {
+        let mut start = 0;
+        loop {
+            let (command, end) = self.frame(start);
+            let response = call(client, address, command, timeout).await?;
+            if end >= self.topics.len() {
+                return Ok(response);
+            }
+            start = end;
+        }
+    }
 }
 
+/// Sends a request to a name server. A response other than SUCCESS is an error.
 async fn call(
     client: &RemotingClient,
     address: &str,
     command: RemotingCommand,
     timeout: Duration,
-) -> Result<RemotingCommand, NamesrvRegistrationError> {
+) -> Result<RemotingCommand, RegistrationError> {
     let response = client.invoke(address, command, timeout).await?;
     if response.code == response_code::SUCCESS {
         Ok(response)
     } else {
-        Err(NamesrvRegistrationError::Refused {
+        Err(RegistrationError::Refused {
             code: response.code,
             remark: response.remark.unwrap_or_default(),
         })
@@ -1166,59 +1345,20 @@ async fn propagate_topic(
     broker: Arc<BrokerState>,
     topic: TopicConfig,
 ) {
-    let mut masters: BTreeMap<String, String> = BTreeMap::new();
-    let mut have_it: BTreeSet<String> = BTreeSet::new();
-    for server in servers {
-        let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
-        let Ok(response) = call(&client, &server.to_string(), request, PROPAGATE_TIMEOUT).await
-        else {
-            continue;
-        };
-        let Ok(info) = json::from_slice::<ClusterInfo>(&response.body) else {
-            continue;
-        };
-        for member in info.broker_addr_table.into_values() {
-            if member.cluster == broker.node.settings.raw_config.broker_cluster_name
-                && let Some(address) = member.broker_addrs.get(&MASTER_ID)
-            {
-                masters.insert(member.broker_name, address.clone());
-            }
-        }
-        // Brokers that already have the topic keep their settings.
-        let request = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
-            .with_ext("topic", topic.topic_name.as_str())
-            .with_ext("acceptStandardJsonOnly", "true");
-        if let Ok(response) = call(&client, &server.to_string(), request, PROPAGATE_TIMEOUT).await
-            && let Ok(route) = json::from_slice::<TopicRouteData>(&response.body)
-        {
-            have_it.extend(route.queue_datas.into_iter().map(|q| q.broker_name));
-        }
-    }
-    masters.retain(|name, _| name != broker.node.name() && !have_it.contains(name));
+    let masters = masters_without_topic(&client, servers, &broker, &topic.topic_name).await;
+
     let mut calls = JoinSet::new();
     for (name, address) in masters {
-        let command = RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
-            .with_ext("topic", topic.topic_name.as_str())
-            .with_ext(
-                "defaultTopic",
-                protocol::constants::AUTO_CREATE_TOPIC_KEY_TOPIC,
-            )
-            .with_ext("readQueueNums", topic.read_queue_nums.to_string())
-            .with_ext("writeQueueNums", topic.write_queue_nums.to_string())
-            .with_ext("perm", topic.perm.to_string())
-            .with_ext("topicFilterType", "SINGLE_TAG")
-            .with_ext("topicSysFlag", topic.topic_sys_flag.to_string())
-            .with_ext("order", topic.order.to_string());
+        let command = create_topic_request(&topic);
         let client = client.clone();
         runtime::task::spawn_in(&mut calls, async move {
-            (
-                name,
-                client.invoke(&address, command, PROPAGATE_TIMEOUT).await,
-            )
+            let result = client.invoke(&address, command, PROPAGATE_TIMEOUT).await;
+            (name, result)
         });
     }
-    while let Some(call) = calls.join_next().await {
-        match call {
+
+    while let Some(joined) = calls.join_next().await {
+        match joined {
             Ok((_, Ok(response))) if response.code == response_code::SUCCESS => {}
             Ok((name, Ok(response))) => tracing::warn!(
                 topic = topic.topic_name,
@@ -1235,24 +1375,89 @@ async fn propagate_topic(
     }
 }
 
-/// The end of the frame that begins with this topic. Each frame has at least one topic.
+/// The addresses, by broker name, of the other masters of this cluster that lack the topic
+/// according to the name servers. Brokers that already have the topic keep their settings.
+async fn masters_without_topic(
+    client: &RemotingClient,
+    servers: Vec<SocketAddr>,
+    broker: &BrokerState,
+    topic: &str,
+) -> BTreeMap<String, String> {
+    let mut masters: BTreeMap<String, String> = BTreeMap::new();
+    let mut brokers_with_topic: BTreeSet<String> = BTreeSet::new();
+    for server in servers {
+        let name_server = server.to_string();
+        let cluster_request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
+        let Ok(response) = call(client, &name_server, cluster_request, PROPAGATE_TIMEOUT).await
+        else {
+            continue;
+        };
+        let Ok(info) = json::from_slice::<ClusterInfo>(&response.body) else {
+            continue;
+        };
+        for member in info.broker_addr_table.into_values() {
+            if member.cluster == broker.node.settings.raw_config.broker_cluster_name
+                && let Some(address) = member.broker_addrs.get(&MASTER_ID)
+            {
+                masters.insert(member.broker_name, address.clone());
+            }
+        }
+
+        let route_request = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
+            .with_ext("topic", topic)
+            .with_ext("acceptStandardJsonOnly", "true");
+        if let Ok(response) = call(client, &name_server, route_request, PROPAGATE_TIMEOUT).await
+            && let Ok(route) = json::from_slice::<TopicRouteData>(&response.body)
+        {
+            brokers_with_topic.extend(route.queue_datas.into_iter().map(|q| q.broker_name));
+        }
+    }
+
+    masters.retain(|name, _| name != broker.node.name() && !brokers_with_topic.contains(name));
+    masters
+}
+
+/// The UPDATE_AND_CREATE_TOPIC request that creates this topic on another broker.
+fn create_topic_request(topic: &TopicConfig) -> RemotingCommand {
+    RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
+        .with_ext("topic", topic.topic_name.as_str())
+        .with_ext(
+            "defaultTopic",
+            protocol::constants::AUTO_CREATE_TOPIC_KEY_TOPIC,
+        )
+        .with_ext("readQueueNums", topic.read_queue_nums.to_string())
+        .with_ext("writeQueueNums", topic.write_queue_nums.to_string())
+        .with_ext("perm", topic.perm.to_string())
+        .with_ext("topicFilterType", "SINGLE_TAG")
+        .with_ext("topicSysFlag", topic.topic_sys_flag.to_string())
+        .with_ext("order", topic.order.to_string())
+}
+
+/// The end index of the frame that begins with the topic at index `start`. Each frame has at least
+/// one topic.
 fn frame_end(topics: &[Arc<Topic>], start: usize) -> usize {
-    let mut bytes = 0;
+    let mut frame_bytes = 0;
     let fits = |topic: &&Arc<Topic>| {
-        let attributes = topic.config.attributes.iter();
-        let mapping = topic.config.mapping_detail.as_ref();
-        bytes += mapping.map_or(0, |mapping| {
-            json::to_vec(&mapping.info(), json::MessageQueueJsonKeyStyle::Escaped).len()
-        });
-        bytes += TOPIC_BYTES
-            + 2 * topic.name().len()
-            + attributes
-                .map(|(k, v)| k.len() + v.len() + 6)
-                .sum::<usize>();
-        bytes <= TOPIC_BYTES_PER_FRAME
+        frame_bytes += estimated_json_bytes(topic);
+        frame_bytes <= TOPIC_BYTES_PER_FRAME
     };
-    let fitting = topics[start..].iter().take_while(fits).count();
-    (start + fitting.max(1)).min(topics.len())
+    let fitting_count = topics[start..].iter().take_while(fits).count();
+    (start + fitting_count.max(1)).min(topics.len())
+}
+
+/// The approximate size of a topic in the body of a registration.
+fn estimated_json_bytes(topic: &Topic) -> usize {
+    let mapping_bytes = topic.config.mapping_detail.as_ref().map_or(0, |mapping| {
+        json::to_vec(&mapping.info(), json::MessageQueueJsonKeyStyle::Escaped).len()
+    });
+    // Quotes, a colon and a comma add 6 bytes to each attribute.
+    let attribute_bytes: usize = topic
+        .config
+        .attributes
+        .iter()
+        .map(|(key, value)| key.len() + value.len() + 6)
+        .sum();
+    TOPIC_BYTES + 2 * topic.name().len() + mapping_bytes + attribute_bytes
 }
 
 #[cfg(test)]
@@ -1295,7 +1500,7 @@ mod tests {
             counter: 7,
             ..DataVersion::default()
         };
-        let registration = NamesrvRegistrationRequest {
+        let registration = Registration {
             last_topic_change_seq: 0,
             broker_id: 0,
             command: RemotingCommand::request(request_code::REGISTER_BROKER),
@@ -1335,7 +1540,7 @@ mod tests {
         assert!(versions.len() > 2, "a version for each frame: {versions:?}");
         let all: Vec<_> = topics.iter().map(|t| t.name().to_owned()).collect();
         assert_eq!(names, all);
-        let small = NamesrvRegistrationRequest {
+        let small = Registration {
             topics: topics[..3].into(),
             ..registration
         };
@@ -1356,7 +1561,7 @@ mod tests {
             master: MasterAddress::default(),
             term,
         };
-        let of = |of: ReplicaRole, id: i64, term: u64| identity_of(&role(of, id, term));
+        let of = |of: ReplicaRole, id: i64, term: u64| registration_key(&role(of, id, term));
         assert_ne!(of(ReplicaRole::Master, 0, 3), of(ReplicaRole::Master, 0, 5));
         assert_ne!(of(ReplicaRole::Master, 0, 3), of(ReplicaRole::Slave, 1, 3));
         assert_eq!(of(ReplicaRole::Slave, 2, 3), of(ReplicaRole::Slave, 2, 4));

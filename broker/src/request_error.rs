@@ -1,4 +1,4 @@
-//! Refusals of requests: the response code and the remark that the client gets.
+//! Rejections of requests: the response code and the remark that the client gets.
 
 use broker_core::metadata::offset::TooManyConsumerOffsets;
 use broker_core::metadata::topic::TooManyTopics;
@@ -7,8 +7,9 @@ use broker_core::state::{DurabilityWaitError, MasterUnavailableReason};
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
 use store::{PutError, ReadError};
 
-/// How the refusal of a delivery time begins. Its code is that of any illegal message, so only the
-/// remark tells it apart in a response (upstream `SendMessageProcessor.handlePutMessageResult`).
+/// The start of the remark that rejects a delivery time. The response code is that of any illegal
+/// message, so only the remark distinguishes it (upstream
+/// `SendMessageProcessor.handlePutMessageResult`).
 const ILLEGAL_TIME_REMARK: &str = "timer message illegal";
 
 /// A request that is answered with an error code.
@@ -16,17 +17,18 @@ const ILLEGAL_TIME_REMARK: &str = "timer message illegal";
 pub(crate) struct RequestError {
     pub(crate) code: i32,
     pub(crate) remark: String,
-    /// What forbids a pull; 0 for other requests.
+    /// For a forbidden pull, one of the constants in [`forbidden`](mod@forbidden); otherwise 0.
     pub(crate) forbidden_type: i32,
-    /// Nothing has changed, and a master would have served the request.
+    /// Whether the request failed only because this broker is not the master. Nothing has changed.
     pub(crate) is_not_master: bool,
-    /// gRPC has a code of its own for this kind of MESSAGE_ILLEGAL.
+    /// Whether the delivery time is illegal. gRPC has its own code for this kind of
+    /// MESSAGE_ILLEGAL.
     pub(crate) is_illegal_delivery_time: bool,
-    /// The request names a user, but has not proved to be from it.
+    /// Whether the request names a user but failed to authenticate as that user.
     pub(crate) is_failed_sign_in: bool,
 }
 
-/// What forbids a pull, for clients of 5.x (upstream `ForbiddenType`).
+/// The reasons why a pull is forbidden, for 5.x clients (upstream `ForbiddenType`).
 pub(crate) mod forbidden {
     pub(crate) const BROKER: i32 = 1;
     pub(crate) const GROUP: i32 = 2;
@@ -47,7 +49,7 @@ impl RequestError {
         }
     }
 
-    /// A request that this broker does not take, but the next master may.
+    /// An error for a request that this broker cannot serve, but the next master may.
     pub(crate) fn not_master(code: i32, remark: impl Into<String>) -> Self {
         Self {
             is_not_master: true,
@@ -56,9 +58,9 @@ impl RequestError {
     }
 
     /// A pull that is not permitted.
-    pub(crate) fn forbidden(what: i32, remark: impl Into<String>) -> Self {
+    pub(crate) fn forbidden(forbidden_type: i32, remark: impl Into<String>) -> Self {
         Self {
-            forbidden_type: what,
+            forbidden_type,
             ..Self::new(response_code::NO_PERMISSION, remark)
         }
     }
@@ -86,7 +88,7 @@ impl RequestError {
         }
         let remark = response.remark.unwrap_or_default();
         Err(Self {
-            // On the wire, only the remark tells it from other illegal messages.
+            // On the wire, only the remark distinguishes this from other illegal messages.
             is_illegal_delivery_time: response.code == response_code::MESSAGE_ILLEGAL
                 && remark.starts_with(ILLEGAL_TIME_REMARK),
             ..Self::new(response.code, remark)
@@ -101,7 +103,7 @@ impl RequestError {
     }
 }
 
-/// The refusal if too many requests wait for a thread or for memory.
+/// The rejection when too many requests wait for a thread or for memory.
 pub(crate) fn busy() -> RequestError {
     RequestError::new(
         response_code::SYSTEM_BUSY,
@@ -109,7 +111,7 @@ pub(crate) fn busy() -> RequestError {
     )
 }
 
-/// The refusal if the memory budget has no room for what a poll would keep.
+/// The rejection when the memory budget has no room for the filter that a long poll would hold.
 #[cold]
 pub(crate) fn no_memory_for_poll() -> RequestError {
     let remark = "[OVERLOAD]no memory for the filter of this request";
@@ -150,11 +152,11 @@ impl From<QuotaExceeded> for RequestError {
 }
 
 impl From<RequestError> for RemotingCommand {
-    fn from(refused: RequestError) -> Self {
-        let error = Self::error(refused.code, refused.remark);
-        match refused.forbidden_type {
-            0 => error,
-            what => error.with_ext("forbiddenType", what.to_string()),
+    fn from(rejection: RequestError) -> Self {
+        let response = Self::error(rejection.code, rejection.remark);
+        match rejection.forbidden_type {
+            0 => response,
+            forbidden_type => response.with_ext("forbiddenType", forbidden_type.to_string()),
         }
     }
 }
@@ -166,7 +168,7 @@ impl From<CustomHeaderError> for RequestError {
 }
 
 impl RequestError {
-    /// The response to a change of topics, groups or users that the log has refused.
+    /// The error for a change of topics, groups or users that the log has rejected.
     pub(crate) fn unchanged(error: PutError) -> Self {
         let code = match &error {
             PutError::NotLeader | PutError::NotWritable(_) => response_code::SERVICE_NOT_AVAILABLE,
@@ -177,7 +179,7 @@ impl RequestError {
     }
 }
 
-/// A change that this broker shows, but that a crash or an election may take back.
+/// The error for a change that is visible on this broker, but that a crash or an election may undo.
 impl From<DurabilityWaitError> for RequestError {
     fn from(error: DurabilityWaitError) -> Self {
         if error == DurabilityWaitError::NotMaster {

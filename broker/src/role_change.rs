@@ -13,17 +13,19 @@ use tokio_util::sync::CancellationToken;
 use crate::processor::client_manage::notify_members;
 use crate::{forward, pull};
 
-/// Interval in which the member notes that its process runs.
+/// Interval at which the member records that its process is running, so that it detects a freeze.
 const TICK: Duration = Duration::from_millis(500);
-/// A consumer that has not pulled from a new master within this time waits for a pull that is lost.
+/// A consumer that has not pulled from a new master within this time is assumed to be waiting for a
+/// lost pull.
 const FIRST_PULL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval in which it is told to rebalance.
+/// Interval at which the consumers of a stalled group are notified to rebalance.
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(300);
-/// Time from the first member's question in which all must have asked. The first one may be old,
-/// and members get through to the former master's address one after the other.
+/// How long a group's members stay hidden after the first of them has asked for the member list;
+/// all others must ask within this time. The first request may be old, and members reach the former
+/// master's address one after the other.
 const REVOCATION_TIME: Duration = Duration::from_secs(1);
-/// Consumers ask the former master's address, which may lead nowhere yet. After this time their
-/// pulls time out anyway.
+/// How long a forced rebalance may take. Consumers query the former master's address, which may be
+/// unreachable at first. After this time their pulls time out anyway.
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs until `stop` is cancelled. Does nothing with fixed roles.
@@ -37,9 +39,11 @@ pub(crate) async fn follow(broker: Arc<BrokerState>, stop: CancellationToken) {
     }
 }
 
+/// Invalidates cached routes on each role change, and releases long polls when this broker stops
+/// being master.
 async fn follow_roles(broker: &Arc<BrokerState>) {
     let mut roles = broker.node.role.subscribe();
-    let mut before = roles.borrow_and_update().role;
+    let mut previous_role = roles.borrow_and_update().role;
     loop {
         broker
             .clients
@@ -48,14 +52,15 @@ async fn follow_roles(broker: &Arc<BrokerState>) {
         if tokio::time::timeout(TICK, roles.changed()).await.is_err() {
             continue;
         }
-        let now = roles.borrow_and_update().role;
+
+        let current_role = roles.borrow_and_update().role;
         broker.routes.invalidate();
-        if before == ReplicaRole::Master && now != ReplicaRole::Master {
-            // Their consumers ask again, and are forwarded.
+        if previous_role == ReplicaRole::Master && current_role != ReplicaRole::Master {
+            // The consumers of these polls ask again, and are then forwarded to the new master.
             pull::resume_on_blocking_pool(broker, broker.suspended_polls.take_all());
             broker.suspended_polls.wake_all_pops();
         }
-        before = now;
+        previous_role = current_role;
     }
 }
 
@@ -72,30 +77,37 @@ async fn rebalance_after_elections(broker: &BrokerState) {
     }
 }
 
-/// Go's consumers, and at times Java's, wait 30 s for a pull whose connection has closed. They
-/// pull again if they lose their queues and get them back. So they are told to rebalance, and for a
-/// moment they do not find themselves among the members.
+/// Makes the consumer groups that do not pull from this new master rebalance.
+///
+/// Go consumers, and sometimes Java consumers, wait 30 s for a pull whose connection has closed.
+/// They pull again if they lose their queues and get them back. So they are notified to rebalance,
+/// and are briefly hidden from their group's member list.
 async fn force_rebalance(broker: &BrokerState) {
-    let table = &broker.clients.forced_rebalances;
-    table.watch_pulls();
+    let rebalances = &broker.clients.forced_rebalances;
+    rebalances.watch_pulls();
     tokio::time::sleep(FIRST_PULL_TIMEOUT).await;
-    let pulling = table.take_pulling();
+    let pulling_groups = rebalances.take_pulling();
+
     let mut groups = Vec::new();
     for (name, group) in broker.clients.consumers.all() {
-        if !pulling.contains(&*name) && may_rebalance(broker, &name, &group).await {
+        if !pulling_groups.contains(&*name) && may_rebalance(broker, &name, &group).await {
             tracing::info!(group = name, "consumers that do not pull have to rebalance");
-            table.revoke(&name);
+            rebalances.revoke(&name);
             groups.push(name);
         }
     }
-    let until = Instant::now() + REBALANCE_TIMEOUT;
+
+    // Notify each group until all its members have seen the revocation, and once more after it is
+    // restored.
+    let deadline = Instant::now() + REBALANCE_TIMEOUT;
     while !groups.is_empty() {
-        let is_over = Instant::now() >= until || !broker.node.is_master();
+        let is_over = Instant::now() >= deadline || !broker.node.is_master();
         groups.retain(|group| {
-            let hidden = table.hidden_since(group);
-            let is_done = is_over || hidden.is_some_and(|at| at.elapsed() >= REVOCATION_TIME);
+            let hidden_since = rebalances.hidden_since(group);
+            let is_done =
+                is_over || hidden_since.is_some_and(|since| since.elapsed() >= REVOCATION_TIME);
             if is_done {
-                table.restore(group);
+                rebalances.restore(group);
             }
             notify_members(broker, group);
             !is_done
@@ -104,7 +116,7 @@ async fn force_rebalance(broker: &BrokerState) {
     }
 }
 
-/// Whether a group can give up its queues without harm, other than getting again the messages that
+/// Whether a group can give up its queues without harm, other than the redelivery of messages that
 /// it has not committed.
 async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) -> bool {
     let clients = &broker.clients;
@@ -124,6 +136,7 @@ async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) 
     {
         return false;
     }
+
     for topic in group.subscriptions().keys() {
         if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
             continue;
@@ -133,9 +146,12 @@ async fn may_rebalance(broker: &BrokerState, name: &str, group: &ConsumerGroup) 
             metadata.offsets.query(name, topic, id).is_some()
                 || broker.store.cached_end_offset(topic, id) == Some(0)
         };
-        let known = metadata.topics.get(topic);
-        let has_offsets = known.is_some_and(|t| (0..t.config.read_queue_nums).all(has_offset));
-        // It would also give up the queues of other broker groups, about which nothing is known.
+        let topic_entry = metadata.topics.get(topic);
+        let has_offsets =
+            topic_entry.is_some_and(|t| (0..t.config.read_queue_nums).all(has_offset));
+
+        // The group would also give up its queues on other broker groups, whose offsets are unknown
+        // here.
         let route = broker.routes.topic_route(topic).await;
         if !has_offsets || route.is_none_or(|route| route.queue_datas.len() != 1) {
             return false;

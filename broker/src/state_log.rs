@@ -1,6 +1,6 @@
-//! The service of the state log: on a master it appends what has changed, on all others it applies
-//! what has arrived ([`broker_core::state_log`]). It also writes Apache's JSON files, and lets
-//! lite topics expire.
+//! The background service of the state log ([`broker_core::state_log`]). On a master it appends
+//! state changes to the log; on other brokers it applies the changes that have been replicated. It
+//! also writes Apache's JSON files, and expires lite topics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,19 +10,21 @@ use broker_core::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal
 
 use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 
-/// Offsets that were committed within this time before a crash or an election may be lost.
+/// Interval between steps. Offsets that were committed within this time before a crash or an
+/// election may be lost.
 const TICK: Duration = Duration::from_millis(200);
-/// A deletion makes room for new consumer offsets after this time.
+/// Interval at which the consumer offsets are recounted, so that deletions make room for new ones.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// While the log has the offsets, only Apache's broker needs their file. A large one is then
-/// written less often than `flushConsumerOffsetInterval` says, so that it costs at most this.
+/// The write rate that exporting the consumer offsets may cost. While the log holds the offsets,
+/// only Apache's broker needs their file, so a large file is written less often than
+/// `flushConsumerOffsetInterval` says.
 const EXPORT_BYTES_PER_SECOND: u64 = 8 * 1024;
 
-/// See the description of this file.
+/// Periodically appends or applies state changes, exports the JSON files and expires lite topics.
 pub(crate) struct StateLogSyncAndExportService {
     state: Arc<BrokerState>,
     expiry: LiteTopicExpiryScanner,
-    /// On the monotonic clock.
+    /// When the JSON files were last exported, on the monotonic clock.
     config_json_exported_at: Duration,
     next_recount_at: Duration,
 }
@@ -38,6 +40,7 @@ impl Service for StateLogSyncAndExportService {
             self.state.state_log.apply_users();
         }
         self.expiry.step(&self.state);
+
         let now = self.state.node.clock.monotonic();
         if now >= self.next_recount_at {
             self.next_recount_at = now + RECOUNT_INTERVAL;
@@ -47,6 +50,7 @@ impl Service for StateLogSyncAndExportService {
             self.config_json_exported_at = now;
             export(&self.state);
         }
+
         ServiceNextStepSchedule::After(TICK)
     }
 
@@ -67,8 +71,8 @@ impl StateLogSyncAndExportService {
     }
 
     fn export_interval(&self) -> Duration {
-        let configured = self.state.node.config().flush_consumer_offset_interval;
-        let configured = Duration::from_millis(u64::try_from(configured).unwrap_or(0));
+        let configured_ms = self.state.node.config().flush_consumer_offset_interval;
+        let configured = Duration::from_millis(u64::try_from(configured_ms).unwrap_or(0));
         if !self.state.state_log.is_attached() {
             return configured;
         }

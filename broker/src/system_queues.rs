@@ -1,7 +1,7 @@
-//! Loads the broker's own queues at its start; other queues are loaded at their first use.
+//! Loads the broker's system queues at startup; other queues are loaded on first use.
 //!
-//! Services move their progress into the range of these queues. One that looked empty because of a
-//! failed read would make them repeat or drop messages, so such a failure ends the start.
+//! Services clamp their progress to the range of these queues. A queue that looked empty because of
+//! a failed read would make them duplicate or drop messages, so such a failure aborts the startup.
 
 use broker_core::metadata::topic::{
     LEASE_TOPIC, ROCKSDB_TRANS_HALF_TOPIC, ROCKSDB_TRANS_OP_HALF_TOPIC, SCHEDULE_TOPIC,
@@ -13,7 +13,8 @@ pub(crate) fn load_state_queue(store: &MessageStore) -> Result<(), StoreError> {
     Ok(store.load_queues([STATE_TOPIC])?)
 }
 
-/// Call this after the state log has said where empty queues continue.
+/// Loads the queues of the background services. Call this after the state log has restored the
+/// offsets at which empty queues continue.
 pub(crate) fn load_service_queues(store: &MessageStore) -> Result<(), StoreError> {
     Ok(store.load_queues([
         SCHEDULE_TOPIC,

@@ -1,4 +1,5 @@
-//! What an idle connection keeps of its requests is small, or counts in the memory budget.
+//! The memory that an idle connection retains from its requests is small, or is charged to the
+//! memory budget.
 //!
 //! This program has one test, because it measures the heap of the whole process.
 
@@ -40,7 +41,7 @@ fn signed_frame(user: &str, mut request: RemotingCommand) -> Vec<u8> {
     request.to_frame().to_vec()
 }
 
-/// Unlike a client, it keeps no buffer.
+/// Sends a frame and reads the response. Unlike a real client, this function keeps no buffer.
 async fn invoke(stream: &mut TcpStream, frame: &[u8]) -> RemotingCommand {
     stream.write_all(frame).await.unwrap();
     let length = tokio::time::timeout(TIMEOUT, stream.read_u32()).await;
@@ -142,7 +143,8 @@ async fn an_idle_connection_keeps_nothing_large_outside_the_budget() {
             stream.read_to_end(&mut Vec::new()).await.unwrap();
         }
 
-        // Stored messages stay in the tail ring, so only what ends with the connections is theirs.
+        // Stored messages stay in the tail cache, so count only the memory that is freed when the
+        // connections close.
         let kept = idle.saturating_sub(before.max(uncounted_bytes(&rig))) / CONNECTIONS;
         println!("{part}: {kept} bytes for each connection");
         if kept > LARGE_BYTES / 2 {

@@ -1,8 +1,8 @@
-//! Responses to sends that have to wait for the log. Each response is queued with the position at
-//! which its message ends, and is sent when the watermark of its level has passed this position. A
-//! connection is woken once for all its responses that are ready.
+//! Send responses that must wait for the log. Each response is queued with the log position at
+//! which its message ends, and is sent once the watermark of its [`SendAckLevel`] reaches that
+//! position. A connection is woken only once for all its ready responses.
 //!
-//! For the reason why no response is forgotten see [`store::CommitLogOffsetWaiters`].
+//! [`store::CommitLogOffsetWaiters`] explains why no queued response can be missed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -21,34 +21,32 @@ use tokio::time::Instant;
 
 use crate::node::metrics::BrokerMetrics;
 
-/// If more than this many bytes wait to be flushed, responses to sends that need no flush are
-/// delayed, too. So senders slow down to the speed of the disk, before they reach the limit at
-/// which the store refuses messages (`store::StoreConfig::max_unflushed_bytes`, which is twice this
-/// value).
+/// When more than this many bytes are unflushed, even responses that need no flush are delayed.
+/// This backpressure slows producers to the speed of the disk before the store starts rejecting
+/// messages (at `store::StoreConfig::max_unflushed_bytes`, which is twice this value).
 const UNFLUSHED_WHEN_HELD: u64 = 128 << 20;
 
-/// Remark if the message is stored here, but too few slaves have acknowledged it.
+/// The remark for a message that is stored locally but acknowledged by too few slaves.
 const NOT_REPLICATED: &str =
     "the message is stored, but too few slaves have acknowledged it within slaveTimeout";
 
-/// Remark if the group lost its master while the send was waiting.
+/// The remark for a send that was still waiting when the group lost its master.
 const COMMIT_UNKNOWN_REMARK: &str =
     "the group is changing its leader: it is not known whether the message is stored";
 
-/// What must have happened to a message before its send is answered.
+/// How durable a message must be before the broker acknowledges it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendAckLevel {
-    /// The message is in the page cache and in its queue, so that a client that then reads finds
-    /// it.
+    /// The message is in the page cache and in its queue, so it is visible to consumers.
     Confirmed,
-    /// The message is also on disk.
+    /// The message is confirmed and flushed to disk.
     Flushed,
-    /// Confirmed, and enough slaves have the message.
+    /// The message is confirmed, and enough slaves have it.
     Replicated,
-    /// On disk, and enough slaves have the message.
+    /// The message is flushed to disk, and enough slaves have it.
     FlushedReplicated,
-    /// In the page cache of an elected asynchronous master that has a lease, or else replicated. It
-    /// may not be visible yet.
+    /// The message is in the page cache of an elected asynchronous master that holds a lease, or
+    /// else is replicated. It may not be visible to consumers yet.
     Written,
 }
 
@@ -58,17 +56,17 @@ impl SendAckLevel {
     /// Levels that depend on slaves.
     const REPLICATED: [Self; 3] = [Self::Replicated, Self::FlushedReplicated, Self::Written];
 
-    /// The position up to which this level is reached. `replicated` is the position up to which
-    /// enough slaves have the log.
+    /// Returns the log position up to which this level is reached. `replicated` is the position up
+    /// to which enough slaves have replicated the log.
     pub fn reached(self, marks: &CommitLogWatermarks, replicated: u64) -> u64 {
-        let unheld = marks.flushed.saturating_add(UNFLUSHED_WHEN_HELD);
-        let confirmed = marks.confirm.min(unheld);
+        let backpressure_limit = marks.flushed.saturating_add(UNFLUSHED_WHEN_HELD);
+        let confirmed = marks.confirm.min(backpressure_limit);
         match self {
             Self::Confirmed => confirmed,
             Self::Flushed => marks.confirm.min(marks.flushed),
             Self::Replicated => confirmed.min(replicated),
             Self::FlushedReplicated => marks.confirm.min(marks.flushed).min(replicated),
-            Self::Written => marks.written.min(unheld).min(replicated),
+            Self::Written => marks.written.min(backpressure_limit).min(replicated),
         }
     }
 }
@@ -78,21 +76,21 @@ impl SendAckLevel {
 pub enum SendAckPayload {
     /// The message id and queue offset of one message.
     Message,
-    /// Like `Message`, for a batch. Contains the positions of all messages except the first.
+    /// The result of a batch. Contains the log positions of all messages except the first.
     Batch(Box<[u64]>),
-    /// Like `Message`, for a half message. Contains the id of its transaction.
+    /// The result of a half message. Contains its transaction id.
     HalfMessage(Box<str>),
-    /// Where the message waits for its delivery time, and the handle to recall it.
+    /// The result of a timer message that waits for its delivery time. Contains its recall handle.
     Waiting(Box<str>),
-    /// Nothing: a transaction ended, or messages were acknowledged.
+    /// No content. Used for ending a transaction and for acknowledging messages.
     Done,
-    /// The complete frame, for a request that is no send.
+    /// A complete, encoded response to a request other than a send.
     Frame(Box<Bytes>),
-    /// Nothing is sent. A waiting task gets the code and the remark.
+    /// No response is sent. Instead, a waiting task receives the code and the remark.
     Notifier(Arc<DurabilityWaiter>),
 }
 
-/// The outcome for a task that waits for the log.
+/// Delivers the outcome to a task that waits for its records to become durable.
 #[derive(Debug, Default)]
 pub struct DurabilityWaiter {
     outcome: OnceLock<(i32, Option<String>)>,
@@ -127,16 +125,16 @@ impl DurabilityWaiter {
     }
 }
 
-/// The waiting response to a send.
+/// A send response that has not been sent yet.
 #[derive(Debug)]
 pub struct SendAck {
-    /// The opaque of the request.
+    /// The request's `opaque` id, which the response echoes.
     pub opaque: i32,
     /// The header format of the request.
     pub serialize_type: SerializeType,
-    /// The code of the response if nothing fails: success, or that there is no slave.
+    /// The response code to use if nothing fails: success, or the code for an unavailable slave.
     pub response_code: i32,
-    /// Queue of the message.
+    /// The id of the message's queue.
     pub queue_id: i32,
     /// Offset of the (first) message in its queue.
     pub queue_offset: i64,
@@ -144,9 +142,9 @@ pub struct SendAck {
     pub phy_offset: u64,
     /// The content of the response.
     pub payload: SendAckPayload,
-    /// End of the last message in the log.
+    /// The log position at which the last message ends.
     pub end_phy_offset: u64,
-    /// Bytes of the request, which count as in flight until the response is sent.
+    /// The size of the request, which counts as in flight until the response is sent.
     pub request_bytes: usize,
     /// When the request was read.
     pub received_at: Instant,
@@ -155,13 +153,14 @@ pub struct SendAck {
 }
 
 impl SendAck {
-    /// Counts this response, which was sent with `code` after `latency`.
+    /// Records in the metrics that this response was sent with `code` after `latency`.
     #[inline]
     pub fn record(&self, metrics: &BrokerMetrics, code: i32, latency: Duration) {
         use SendAckPayload::{Batch, HalfMessage, Message, Waiting};
 
         metrics.put_latency.record(latency);
-        // A task that waits counts its send itself.
+
+        // A `Notifier` is left out, because the waiting task records its own failures.
         if code != response_code::SUCCESS
             && matches!(
                 self.payload,
@@ -172,8 +171,8 @@ impl SendAck {
         }
     }
 
-    /// For a task that waits for the records up to `end_phy_offset`, which it has appended in this
-    /// epoch.
+    /// Creates the response for a task that waits for the records up to `end_phy_offset`, which it
+    /// appended in `ack_epoch`.
     pub fn with_notifier(
         notifier: Arc<DurabilityWaiter>,
         (end_phy_offset, ack_epoch): (u64, u64),
@@ -199,7 +198,7 @@ impl SendAck {
 /// The response to a send, and the level for which it must wait.
 #[derive(Debug)]
 pub struct PendingSendAck {
-    /// The level for which it must wait.
+    /// The level that the message must reach before the response is sent.
     pub level: SendAckLevel,
     /// The response.
     pub ack: SendAck,
@@ -207,7 +206,7 @@ pub struct PendingSendAck {
 
 #[derive(Debug)]
 struct SendAckWithConnection {
-    /// `None` if a task waits, see [`SendAckPayload::Notifier`].
+    /// `None` if a task is waiting instead of a client; see [`SendAckPayload::Notifier`].
     connection: Option<Arc<Connection>>,
     ack: SendAck,
 }
@@ -218,10 +217,10 @@ impl SendAckWithConnection {
     }
 }
 
-/// Writes responses to sends. It has the parts that are equal in all of them.
+/// Encodes send responses. It caches the parts that all responses have in common.
 #[derive(Debug)]
 pub struct SendResponseEncoder {
-    /// Host and port in upper-case hexadecimal digits, with which each message id begins.
+    /// The prefix of every message id: the store host and port in upper-case hexadecimal.
     msg_id_prefix: String,
     region: String,
     trace_on: bool,
@@ -229,19 +228,20 @@ pub struct SendResponseEncoder {
 }
 
 impl SendResponseEncoder {
-    /// For messages that are stored with this host.
+    /// Creates an encoder for messages stored on `store_host`.
     pub fn new(store_host: SocketAddr, region: &str, trace_on: bool) -> Self {
         let mut msg_id_prefix = String::new();
-        let mut hex = |bytes: &[u8]| {
+        let mut push_hex = |bytes: &[u8]| {
             for byte in bytes {
                 msg_id_prefix.push_str(&format!("{byte:02X}"));
             }
         };
         match store_host.ip() {
-            IpAddr::V4(ip) => hex(&ip.octets()),
-            IpAddr::V6(ip) => hex(&ip.octets()),
+            IpAddr::V4(ip) => push_hex(&ip.octets()),
+            IpAddr::V6(ip) => push_hex(&ip.octets()),
         }
-        hex(&u32::from(store_host.port()).to_be_bytes());
+        push_hex(&u32::from(store_host.port()).to_be_bytes());
+
         Self {
             success_template: SendResponseTemplate::new(&msg_id_prefix, region, trace_on),
             msg_id_prefix,
@@ -250,6 +250,7 @@ impl SendResponseEncoder {
         }
     }
 
+    /// Appends to `ids` the id of the message at `phy_offset`.
     fn push_id(&self, ids: &mut String, phy_offset: u64) {
         const HEX: &[u8; 16] = b"0123456789ABCDEF";
         ids.push_str(&self.msg_id_prefix);
@@ -258,7 +259,8 @@ impl SendResponseEncoder {
         }
     }
 
-    /// Appends the response with this code and remark.
+    /// Encodes `response` with `code` and `remark`, and appends it to `out`. `ids` is a scratch
+    /// buffer for the message ids.
     pub fn write(
         &self,
         out: &mut BytesMut,
@@ -271,11 +273,13 @@ impl SendResponseEncoder {
             response_code::SYSTEM_ERROR => remark.or(Some(COMMIT_UNKNOWN_REMARK)),
             _ => remark,
         };
-        let usual = code == response_code::SUCCESS
+
+        // Fast path: the successful send of a single message only fills in a template.
+        let is_plain_success = code == response_code::SUCCESS
             && response.serialize_type == SerializeType::Json
             && response.payload == SendAckPayload::Message
             && remark.is_none();
-        if usual {
+        if is_plain_success {
             let SendAck {
                 opaque,
                 phy_offset,
@@ -287,6 +291,7 @@ impl SendResponseEncoder {
                 .success_template
                 .encode(out, opaque, phy_offset, queue_id, queue_offset);
         }
+
         match &response.payload {
             SendAckPayload::Frame(frame) if code == response_code::SUCCESS => {
                 return out.extend_from_slice(frame);
@@ -294,14 +299,15 @@ impl SendResponseEncoder {
             SendAckPayload::Notifier(notifier) => return notifier.complete(code, remark),
             _ => {}
         }
+
         ids.clear();
         self.push_id(ids, response.phy_offset);
         let mut transaction_id = None;
         let mut recall_handle = None;
         match &response.payload {
             SendAckPayload::Message => {}
-            SendAckPayload::Batch(more) => {
-                for offset in more {
+            SendAckPayload::Batch(other_offsets) => {
+                for offset in other_offsets {
                     ids.push(',');
                     self.push_id(ids, *offset);
                 }
@@ -309,15 +315,16 @@ impl SendResponseEncoder {
             SendAckPayload::HalfMessage(id) => transaction_id = Some(&**id),
             SendAckPayload::Waiting(handle) => recall_handle = Some(&**handle),
             SendAckPayload::Done | SendAckPayload::Frame(_) | SendAckPayload::Notifier(_) => {
-                let ended = RemotingCommand {
+                let empty_response = RemotingCommand {
                     opaque: response.opaque,
                     serialize_type: response.serialize_type,
                     remark: remark.map(str::to_owned),
                     ..RemotingCommand::response(code)
                 };
-                return ended.encode(out);
+                return empty_response.encode(out);
             }
         }
+
         encode_send_response(
             out,
             &SendResponse {
@@ -337,25 +344,28 @@ impl SendResponseEncoder {
     }
 }
 
-/// How far the log was when an epoch ended.
+/// A snapshot of the log's watermarks at the end of an ack epoch.
 #[derive(Debug)]
-struct CommitLogWatermarksAtEpochEnd {
+struct EndedEpoch {
     epoch: u64,
     watermarks: CommitLogWatermarks,
     replicated_offset: u64,
 }
 
-impl CommitLogWatermarksAtEpochEnd {
-    /// Whether the records of this response were committed, and as durable as their level needs.
-    /// The end 0 stands for a request without records, whose decision may be outdated.
-    fn has_committed(&self, level: SendAckLevel, answer: &SendAck) -> bool {
+impl EndedEpoch {
+    /// Whether the records of `ack` were committed in this epoch, as durably as `level` requires.
+    ///
+    /// An end position of 0 marks a request that wrote no records. It never counts as committed,
+    /// because its result may be stale.
+    fn has_committed(&self, level: SendAckLevel, ack: &SendAck) -> bool {
         let reached = level.reached(&self.watermarks, self.replicated_offset);
-        answer.ack_epoch_at_append == self.epoch
-            && (1..=reached.min(self.watermarks.confirm)).contains(&answer.end_phy_offset)
+        let committed_offset = reached.min(self.watermarks.confirm);
+        ack.ack_epoch_at_append == self.epoch
+            && (1..=committed_offset).contains(&ack.end_phy_offset)
     }
 }
 
-/// All waiting responses.
+/// All send responses that are waiting for the log, in one queue per [`SendAckLevel`].
 #[derive(Debug)]
 pub struct PendingSendAckTable {
     awaiting_confirm: CommitLogOffsetWaiters<SendAckWithConnection>,
@@ -363,21 +373,23 @@ pub struct PendingSendAckTable {
     awaiting_replication: CommitLogOffsetWaiters<SendAckWithConnection>,
     awaiting_flush_and_replication: CommitLogOffsetWaiters<SendAckWithConnection>,
     awaiting_page_cache_write: CommitLogOffsetWaiters<SendAckWithConnection>,
-    /// Whether a send has ever waited for a slave. It is set before the watermarks are read again.
+    /// Whether any send has ever waited for a slave. [`Self::enqueue`] sets it before it re-reads
+    /// the watermarks.
     has_waited_for_slave: AtomicBool,
-    /// Code and remark for a send whose slaves have not answered in time.
+    /// The response code and remark for a send that the slaves did not acknowledge in time.
     slave_timeout_response: (i32, &'static str),
     in_flight_bytes: AtomicI64,
     ack_epoch: AtomicU64,
-    /// The last epoch, until this broker is master again. Locked while `epoch` changes.
-    last_ack_epoch_watermarks: Mutex<Option<CommitLogWatermarksAtEpochEnd>>,
+    /// The most recently ended epoch, kept until this broker becomes master again. The lock is held
+    /// while `ack_epoch` is incremented.
+    last_ack_epoch_watermarks: Mutex<Option<EndedEpoch>>,
     encoder: ArcSwap<SendResponseEncoder>,
     metrics: Arc<BrokerMetrics>,
 }
 
 impl PendingSendAckTable {
     /// Creates an empty table.
-    pub fn new(writer: SendResponseEncoder, metrics: Arc<BrokerMetrics>) -> Self {
+    pub fn new(encoder: SendResponseEncoder, metrics: Arc<BrokerMetrics>) -> Self {
         Self {
             awaiting_confirm: CommitLogOffsetWaiters::default(),
             awaiting_flush: CommitLogOffsetWaiters::default(),
@@ -389,13 +401,16 @@ impl PendingSendAckTable {
             in_flight_bytes: AtomicI64::new(0),
             ack_epoch: AtomicU64::new(0),
             last_ack_epoch_watermarks: Mutex::default(),
-            encoder: ArcSwap::from_pointee(writer),
+            encoder: ArcSwap::from_pointee(encoder),
             metrics,
         }
     }
 
-    /// An elected master may have been replaced, and its messages may then be cut off. It must not
-    /// answer FLUSH_SLAVE_TIMEOUT, which clients take for "stored".
+    /// Configures the table for a broker whose master role is elected, if `is_elected` is set.
+    ///
+    /// An elected master may have been replaced, and its unreplicated messages may then be
+    /// truncated. It must therefore not respond with `FLUSH_SLAVE_TIMEOUT`, which clients treat as
+    /// "stored".
     #[must_use]
     pub fn with_elections(mut self, is_elected: bool) -> Self {
         if is_elected {
@@ -404,17 +419,17 @@ impl PendingSendAckTable {
         self
     }
 
-    /// The current writer of responses.
+    /// The current response encoder.
     pub fn encoder(&self) -> arc_swap::Guard<Arc<SendResponseEncoder>> {
         self.encoder.load()
     }
 
-    /// Sets a new writer, because `regionId` or `traceOn` has changed.
-    pub fn set_writer(&self, writer: SendResponseEncoder) {
-        self.encoder.store(Arc::new(writer));
+    /// Replaces the response encoder after `regionId` or `traceOn` has changed.
+    pub fn set_writer(&self, encoder: SendResponseEncoder) {
+        self.encoder.store(Arc::new(encoder));
     }
 
-    /// Bytes of the sends that are not answered yet.
+    /// The total size of the send requests that still await a response.
     pub fn bytes_in_flight(&self) -> i64 {
         self.in_flight_bytes.load(Ordering::Relaxed)
     }
@@ -428,63 +443,71 @@ impl PendingSendAckTable {
             .sum()
     }
 
-    /// Queues the response until the watermark of its level, which `reached` returns, has passed
-    /// its end. Returns the response if that is already so.
+    /// Queues the response until the watermark of `level`, which `watermark` returns, reaches the
+    /// end of its message. If it already has, the response is returned for the caller to send.
     pub fn wait(
         &self,
         level: SendAckLevel,
         connection: &Arc<Connection>,
-        answer: SendAck,
-        reached: impl Fn() -> u64,
+        ack: SendAck,
+        watermark: impl Fn() -> u64,
     ) -> Option<SendAck> {
-        let bytes = answer.request_bytes;
+        let bytes = ack.request_bytes;
         connection.begin_waiting(bytes);
-        let back = self.enqueue(level, Some(Arc::clone(connection)), answer, reached)?;
+        let ready_ack = self.enqueue(level, Some(Arc::clone(connection)), ack, watermark)?;
         connection.end_waiting(bytes);
-        Some(back)
+        Some(ready_ack)
     }
 
-    /// The same for a [`SendAck::with_notifier`].
+    /// Like [`Self::wait`], for a response created by [`SendAck::with_notifier`], which has no
+    /// connection.
     pub fn wait_detached(
         &self,
         level: SendAckLevel,
-        answer: SendAck,
-        reached: impl Fn() -> u64,
+        ack: SendAck,
+        watermark: impl Fn() -> u64,
     ) -> Option<SendAck> {
-        self.enqueue(level, None, answer, reached)
+        self.enqueue(level, None, ack, watermark)
     }
 
+    /// Queues `ack`, or returns it if it is already ready.
     fn enqueue(
         &self,
         level: SendAckLevel,
         connection: Option<Arc<Connection>>,
         ack: SendAck,
-        reached: impl Fn() -> u64,
+        watermark: impl Fn() -> u64,
     ) -> Option<SendAck> {
         if SendAckLevel::REPLICATED.contains(&level) {
             self.has_waited_for_slave.store(true, Ordering::SeqCst);
         }
+
         let end = ack.end_phy_offset;
         let bytes = ack.request_bytes;
         let epoch = ack.ack_epoch_at_append;
-        let waiting = SendAckWithConnection { connection, ack };
-        // This is counted first, because another thread may send the response at any time.
+        let entry = SendAckWithConnection { connection, ack };
+
+        // Count the bytes before queuing, because another thread may then send the response at any
+        // time.
         self.in_flight_bytes
-            .fetch_add(count(bytes), Ordering::Relaxed);
-        let current = || {
+            .fetch_add(to_i64(bytes), Ordering::Relaxed);
+
+        // If its epoch has ended, the response must not be queued, so treat it as ready.
+        let effective_watermark = || {
             if self.epoch() == epoch {
-                reached()
+                watermark()
             } else {
                 u64::MAX
             }
         };
-        let back = self.queue(level).wait(end, waiting, current)?;
+        let ready_entry = self.queue(level).wait(end, entry, effective_watermark)?;
+
         self.in_flight_bytes
-            .fetch_sub(count(bytes), Ordering::Relaxed);
-        Some(self.check_epoch(level, back.ack))
+            .fetch_sub(to_i64(bytes), Ordering::Relaxed);
+        Some(self.check_epoch(level, ready_entry.ack))
     }
 
-    /// Sends every response whose position is reached.
+    /// Sends every response whose level has been reached.
     pub fn release(&self, marks: &CommitLogWatermarks, replicated: u64) {
         for level in SendAckLevel::LOCAL {
             self.release_queue(level, level.reached(marks, replicated));
@@ -492,7 +515,8 @@ impl PendingSendAckTable {
         self.release_replicated(marks, replicated);
     }
 
-    /// The same after a report of a slave: sends only responses that wait for slaves.
+    /// Like [`Self::release`], but only for responses that wait for slaves. Called after a slave
+    /// has reported its offset.
     pub fn release_replicated(&self, marks: &CommitLogWatermarks, replicated: u64) {
         if !self.has_waited_for_slave.load(Ordering::SeqCst) {
             return;
@@ -503,121 +527,135 @@ impl PendingSendAckTable {
     }
 
     fn release_queue(&self, level: SendAckLevel, reached: u64) {
-        let done = self.queue(level).release(reached);
-        if !done.is_empty() {
-            self.give(done, None);
+        let ready = self.queue(level).release(reached);
+        if !ready.is_empty() {
+            self.respond(ready, None);
         }
     }
 
-    /// Answers all waiting sends with an error, because the log has failed.
+    /// Fails all waiting sends, because the log has failed.
     pub fn fail_all(&self, remark: &str) {
         self.fail_all_with(response_code::SYSTEM_ERROR, remark);
     }
 
-    /// Incremented each time the outcome of the waiting sends becomes unknown.
+    /// The current ack epoch. It is incremented whenever the outcome of the waiting sends becomes
+    /// unknown.
     pub fn epoch(&self) -> u64 {
         self.ack_epoch.load(Ordering::Acquire)
     }
 
-    /// Answers the waiting sends that these positions do not cover with "outcome unknown", because
-    /// the group's log may lose their messages. Sends that were appended but are not queued yet get
-    /// the same responses. Call this before other messages can take their place in the log.
+    /// Ends the current ack epoch and begins the next.
+    ///
+    /// Waiting sends that the given positions do not cover fail with "outcome unknown", because the
+    /// group's log may lose their messages. So do sends that are appended but not yet queued. Call
+    /// this before other messages can take their place in the log.
     pub fn begin_epoch(&self, watermarks: CommitLogWatermarks, replicated_offset: u64) {
-        let mut ended = self.last_ack_epoch_watermarks.lock();
-        *ended = Some(CommitLogWatermarksAtEpochEnd {
+        let mut ended_epoch = self.last_ack_epoch_watermarks.lock();
+        *ended_epoch = Some(EndedEpoch {
             epoch: self.ack_epoch.fetch_add(1, Ordering::AcqRel),
             watermarks,
             replicated_offset,
         });
-        drop(ended);
+        drop(ended_epoch);
+
         self.release(&watermarks, replicated_offset);
         self.fail_all(COMMIT_UNKNOWN_REMARK);
     }
 
-    /// From now on, every send of an earlier epoch has an unknown outcome. Call this before the
-    /// broker is master again, because its log may have been cut meanwhile.
+    /// Makes the outcome of every send from an earlier epoch unknown. Call this before the broker
+    /// becomes master again, because its log may have been truncated in the meantime.
     pub fn forget_ended_epoch(&self) {
         *self.last_ack_epoch_watermarks.lock() = None;
     }
 
-    /// Returns the response, or "outcome unknown" if its epoch ended before it was committed.
-    pub fn check_epoch(&self, level: SendAckLevel, answer: SendAck) -> SendAck {
+    /// Returns `ack` unchanged, or turned into "outcome unknown" if its epoch ended before it was
+    /// committed.
+    pub fn check_epoch(&self, level: SendAckLevel, ack: SendAck) -> SendAck {
         let was_committed = || {
-            let ended = self.last_ack_epoch_watermarks.lock();
-            ended
+            let ended_epoch = self.last_ack_epoch_watermarks.lock();
+            ended_epoch
                 .as_ref()
-                .is_some_and(|ended| ended.has_committed(level, &answer))
+                .is_some_and(|ended| ended.has_committed(level, &ack))
         };
-        if answer.ack_epoch_at_append == self.epoch() || was_committed() {
-            return answer;
+        if ack.ack_epoch_at_append == self.epoch() || was_committed() {
+            return ack;
         }
         SendAck {
             response_code: response_code::SYSTEM_ERROR,
-            ..answer
+            ..ack
         }
     }
 
-    /// Answers all waiting sends with this code.
+    /// Fails all waiting sends with `code` and `remark`.
     pub fn fail_all_with(&self, code: i32, remark: &str) {
         for level in SendAckLevel::LOCAL
             .into_iter()
             .chain(SendAckLevel::REPLICATED)
         {
-            let done = self.take(level, |_| true);
-            self.give(done, Some((code, remark)));
+            let entries = self.take(level, |_| true);
+            self.respond(entries, Some((code, remark)));
         }
     }
 
-    /// Answers FLUSH_SLAVE_TIMEOUT to sends that were read before this time and that too few slaves
-    /// have acknowledged.
-    pub fn expire_replicated(&self, before: Instant, replicated: u64) {
+    /// Times out the sends that were received by `deadline` and that too few slaves have
+    /// acknowledged. The code is `FLUSH_SLAVE_TIMEOUT`, except on an elected master (see
+    /// [`Self::with_elections`]).
+    pub fn expire_replicated(&self, deadline: Instant, replicated: u64) {
         if !self.has_waited_for_slave.load(Ordering::SeqCst) {
             return;
         }
         for level in SendAckLevel::REPLICATED {
-            let done = self.take(level, |w| {
-                w.ack.received_at <= before && w.ack.end_phy_offset > replicated
+            let expired = self.take(level, |w| {
+                w.ack.received_at <= deadline && w.ack.end_phy_offset > replicated
             });
-            self.give(done, Some(self.slave_timeout_response));
+            self.respond(expired, Some(self.slave_timeout_response));
         }
     }
 
-    /// Answers the sends that still wait for slaves, because no more reports will arrive. Their
-    /// messages are stored here, and maybe on a slave.
+    /// Times out all sends that still wait for slaves, because no more slave reports will arrive.
+    /// Their messages are stored locally, and possibly on a slave.
     pub fn give_up_replicated(&self) {
         for level in SendAckLevel::REPLICATED {
-            let done = self.take(level, |_| true);
-            self.give(done, Some(self.slave_timeout_response));
+            let entries = self.take(level, |_| true);
+            self.respond(entries, Some(self.slave_timeout_response));
         }
     }
 
-    /// Sends the responses to sends that were read before this time and are delayed only because
-    /// the disk is slow. They promise no flush.
-    pub fn release_held(&self, confirm: u64, replicated: u64, before: Instant) {
+    /// Sends the responses that are held back only by disk backpressure, for requests received by
+    /// `deadline`. The levels of these responses do not promise a flush.
+    pub fn release_held(&self, confirm: u64, replicated: u64, deadline: Instant) {
         for (level, reached) in [
             (SendAckLevel::Confirmed, confirm),
             (SendAckLevel::Replicated, confirm.min(replicated)),
             (SendAckLevel::Written, confirm.min(replicated)),
         ] {
-            let done = self.take(level, |w| {
-                w.ack.received_at <= before && w.ack.end_phy_offset <= reached
+            let ready = self.take(level, |w| {
+                w.ack.received_at <= deadline && w.ack.end_phy_offset <= reached
             });
-            self.give(done, None);
+            self.respond(ready, None);
         }
     }
 
-    /// Answers FLUSH_DISK_TIMEOUT to sends that were read before this time. Clients take that for
-    /// "stored", so an elected master gives it only for messages up to `replicated`.
-    pub fn expire(&self, before: Instant, replicated: u64) {
+    /// Times out the sends that were received by `deadline` and still wait for a flush.
+    ///
+    /// Clients treat `FLUSH_DISK_TIMEOUT` as "stored", so an elected master uses that code only for
+    /// messages up to `replicated`. The outcome of later messages is unknown.
+    pub fn expire(&self, deadline: Instant, replicated: u64) {
         let is_elected = self.slave_timeout_response.0 != response_code::FLUSH_SLAVE_TIMEOUT;
         for level in [SendAckLevel::Flushed, SendAckLevel::FlushedReplicated] {
-            let may_be_cut =
+            let may_be_truncated =
                 |w: &SendAckWithConnection| is_elected && w.ack.end_phy_offset > replicated;
-            let unknown = self.take(level, |w| w.ack.received_at <= before && may_be_cut(w));
-            self.give(unknown, Some(self.slave_timeout_response));
-            let done = self.take(level, |w| w.ack.received_at <= before && !may_be_cut(w));
-            self.give(
-                done,
+
+            let unreplicated = self.take(level, |w| {
+                w.ack.received_at <= deadline && may_be_truncated(w)
+            });
+            self.respond(unreplicated, Some(self.slave_timeout_response));
+
+            let unflushed = self.take(level, |w| {
+                w.ack.received_at <= deadline && !may_be_truncated(w)
+            });
+            self.respond(
+                unflushed,
                 Some((
                     response_code::FLUSH_DISK_TIMEOUT,
                     "the message is written but its flush takes longer than syncFlushTimeout",
@@ -626,34 +664,38 @@ impl PendingSendAckTable {
         }
     }
 
+    /// Removes and returns the responses of `level` that match `predicate`.
     fn take(
         &self,
         level: SendAckLevel,
-        is_done: impl Fn(&SendAckWithConnection) -> bool,
+        predicate: impl Fn(&SendAckWithConnection) -> bool,
     ) -> Vec<SendAckWithConnection> {
-        self.queue(level).take(|_, waiting| is_done(waiting))
+        self.queue(level).take(|_, entry| predicate(entry))
     }
 
-    fn give(&self, mut done: Vec<SendAckWithConnection>, failure: Option<(i32, &str)>) {
-        let bytes: usize = done.iter().map(|w| w.ack.request_bytes).sum();
+    /// Sends the responses in `entries`, with one write per connection. If `failure` is given, its
+    /// code and remark replace each response's own code.
+    fn respond(&self, mut entries: Vec<SendAckWithConnection>, failure: Option<(i32, &str)>) {
+        let bytes: usize = entries.iter().map(|w| w.ack.request_bytes).sum();
         self.in_flight_bytes
-            .fetch_sub(count(bytes), Ordering::Relaxed);
-        done.sort_by_key(SendAckWithConnection::connection_id);
-        let writer = self.encoder();
+            .fetch_sub(to_i64(bytes), Ordering::Relaxed);
+
+        entries.sort_by_key(SendAckWithConnection::connection_id);
+        let encoder = self.encoder();
         let mut out = BytesMut::new();
         let mut ids = String::new();
-        for group in done.chunk_by(|a, b| a.connection_id() == b.connection_id()) {
+
+        for group in entries.chunk_by(|a, b| a.connection_id() == b.connection_id()) {
             out.clear();
-            for waiting in group {
-                let (code, remark) = failure
-                    .map_or((waiting.ack.response_code, None), |(code, remark)| {
-                        (code, Some(remark))
-                    });
-                writer.write(&mut out, &waiting.ack, code, remark, &mut ids);
-                waiting
-                    .ack
-                    .record(&self.metrics, code, waiting.ack.received_at.elapsed());
+            for SendAckWithConnection { ack, .. } in group {
+                let (code, remark) = match failure {
+                    Some((code, remark)) => (code, Some(remark)),
+                    None => (ack.response_code, None),
+                };
+                encoder.write(&mut out, ack, code, remark, &mut ids);
+                ack.record(&self.metrics, code, ack.received_at.elapsed());
             }
+
             if let Some(connection) = &group[0].connection {
                 connection.end_waiting(group.iter().map(|w| w.ack.request_bytes).sum());
                 connection.send_encoded(&out);
@@ -672,7 +714,7 @@ impl PendingSendAckTable {
     }
 }
 
-fn count(bytes: usize) -> i64 {
+fn to_i64(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
@@ -718,7 +760,7 @@ mod tests {
         }
     }
 
-    /// The `(opaque, code)` of the responses that a connection was sent, in order.
+    /// The `(opaque, code)` of each response sent on `connection`, in order.
     fn sent(connection: &Connection) -> Vec<(i32, i32)> {
         let frames = connection.take_sent();
         let mut rest = &frames[..];

@@ -11,29 +11,30 @@ use runtime::sync::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-/// The bytes of each group are counted anew after this time.
+/// The length of an accounting period. All byte counts are reset when a period ends.
 const PERIOD: Duration = Duration::from_secs(5);
-/// A group that has read no old messages for this long is forgotten.
+/// A group is forgotten after this long without a cold read.
 const IDLE_GROUP_TTL: Duration = Duration::from_secs(60);
-/// Limit of groups with a threshold of their own.
+/// The maximum number of groups with their own threshold.
 const MAX_THRESHOLDS: usize = 10_000;
-/// Limit of pulls that wait because their group has read too much.
+/// The maximum number of pulls held because their group is over its limit.
 const MAX_HELD: usize = 10_000;
 
 /// How many bytes may be read from the old part of the log in 5 s.
 #[derive(Clone, Copy, Debug)]
 pub struct ColdReadLimits {
-    /// By one group without a threshold of its own (`cgColdReadThreshold`).
+    /// The limit for each group that has no threshold of its own (`cgColdReadThreshold`).
     pub group_bytes: i64,
-    /// By all groups together (`globalColdReadThreshold`).
+    /// The limit for all groups together (`globalColdReadThreshold`).
     pub global_bytes: i64,
 }
 
-/// See the description of this file.
+/// Counts the bytes that each consumer group reads from the old part of the log, and decides when a
+/// group must be throttled.
 #[derive(Debug)]
 pub struct ColdReadLimiter {
     table: Mutex<ColdReadAccountingTable>,
-    /// One permit for each pull that waits.
+    /// Bounds the number of throttled pulls: each holds one permit while it waits.
     pub waiting_pull_permits: Arc<Semaphore>,
 }
 
@@ -53,13 +54,13 @@ struct ColdReadAccountingTable {
     /// Bytes that all groups have read in this period.
     global_bytes_in_period: i64,
     groups: HashMap<Box<str>, ConsumerGroupColdReadStats>,
-    /// Thresholds of single groups. They are kept until the broker stops, as in upstream.
+    /// Per-group thresholds. They are kept only until the broker stops, as in upstream.
     group_thresholds: BTreeMap<Box<str>, i64>,
 }
 
 #[derive(Debug, Default)]
 struct ConsumerGroupColdReadStats {
-    /// Bytes in this period.
+    /// The bytes that the group has read in the current period.
     bytes_in_period: i64,
     last_read_at: Duration,
     last_read_ms: i64,
@@ -67,7 +68,7 @@ struct ConsumerGroupColdReadStats {
 }
 
 impl ColdReadAccountingTable {
-    /// Begins another period if it is time.
+    /// Starts a new period if the current one has ended.
     fn roll_period(&mut self, now: Duration) {
         if now.saturating_sub(self.period_started_at) < PERIOD {
             return;
@@ -82,15 +83,16 @@ impl ColdReadAccountingTable {
 }
 
 impl ColdReadLimiter {
-    /// Counts bytes that a group has read from the old part of the log. Takes the time of both
-    /// clocks.
+    /// Counts bytes that a group has read from the old part of the log. `now` is the monotonic
+    /// time, and `now_ms` the wall-clock time.
     pub fn add(&self, group: &str, bytes: usize, now: Duration, now_ms: i64) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let mut table = self.table.lock();
         table.roll_period(now);
         table.global_bytes_in_period = table.global_bytes_in_period.saturating_add(bytes);
-        let group = match table.groups.get_mut(group) {
-            Some(group) => group,
+
+        let stats = match table.groups.get_mut(group) {
+            Some(stats) => stats,
             None => table
                 .groups
                 .entry(group.into())
@@ -99,28 +101,32 @@ impl ColdReadLimiter {
                     ..ConsumerGroupColdReadStats::default()
                 }),
         };
-        group.bytes_in_period = group.bytes_in_period.saturating_add(bytes);
-        (group.last_read_at, group.last_read_ms) = (now, now_ms);
+        stats.bytes_in_period = stats.bytes_in_period.saturating_add(bytes);
+        stats.last_read_at = now;
+        stats.last_read_ms = now_ms;
     }
 
-    /// Whether a group has to wait with its next read. Groups that have read nothing old are never
-    /// slowed down.
+    /// Whether a group must delay its next read. A group that has made no cold read in the current
+    /// period is never throttled.
     pub fn is_over_limit(&self, group: &str, limits: ColdReadLimits, now: Duration) -> bool {
         let mut table = self.table.lock();
         table.roll_period(now);
-        let Some(known) = table
+
+        let Some(stats) = table
             .groups
             .get(group)
-            .filter(|known| known.bytes_in_period > 0)
+            .filter(|stats| stats.bytes_in_period > 0)
         else {
             return false;
         };
+
         let threshold = table.group_thresholds.get(group).copied();
-        known.bytes_in_period >= threshold.unwrap_or(limits.group_bytes)
+        stats.bytes_in_period >= threshold.unwrap_or(limits.group_bytes)
             || table.global_bytes_in_period >= limits.global_bytes
     }
 
-    /// Sets the threshold of a group (2001). Returns false if too many groups have one.
+    /// Sets the threshold of a group (request code 2001). Returns false if too many groups have
+    /// one.
     #[must_use]
     pub fn set_threshold(&self, group: &str, bytes: i64) -> bool {
         let thresholds = &mut self.table.lock().group_thresholds;
@@ -131,15 +137,16 @@ impl ColdReadLimiter {
         has_room
     }
 
-    /// Removes the threshold of a group (2002).
+    /// Removes the threshold of a group (request code 2002).
     pub fn remove_threshold(&self, group: &str) {
         self.table.lock().group_thresholds.remove(group);
     }
 
-    /// The response to 2003.
+    /// Encodes the limits and counters as the JSON response to request code 2003.
     pub fn encode(&self, limits: ColdReadLimits, now: Duration) -> String {
         let mut table = self.table.lock();
         table.roll_period(now);
+
         let runtime: BTreeMap<&str, serde_json::Value> = table
             .groups
             .iter()
@@ -152,6 +159,7 @@ impl ColdReadLimiter {
                 (&**name, row)
             })
             .collect();
+
         json!({
             "cgColdReadThreshold": limits.group_bytes,
             "configTable": table.group_thresholds,

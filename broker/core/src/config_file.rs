@@ -18,12 +18,15 @@ use runtime::thread::JoinHandle;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::Instant;
 
-/// Pause after a failed write. A new request for the same file ends it.
+/// How long to wait before retrying a failed write. A new save request ends the wait early.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Limits how often [`ConfigFileWriter::save_later`] writes a file. Its syncs delay those of the log.
+/// The minimum interval at which [`ConfigFileWriter::save_later`] rewrites a file. Syncing config
+/// files too often would delay the syncs of the log.
 const MIN_REWRITE_INTERVAL: Duration = Duration::from_millis(100);
+/// The rate at which [`ConfigFileWriter::save_later`] may rewrite a file, so that larger files are
+/// rewritten less often.
 const REWRITE_BYTES_PER_MS: u64 = 2 * 1024;
-/// How a text of [`with_checksum`] begins.
+/// The beginning of every text that [`with_checksum`] returns.
 const CHECKSUM_PREFIX: &str = "{\"checksum\":";
 
 #[derive(Debug, thiserror::Error)]
@@ -46,19 +49,20 @@ pub enum ConfigFileError {
     Unsupported { path: PathBuf, reason: String },
 }
 
-/// The content of `path`, or of its `.bak` if the file is missing, empty or damaged; `None` if
-/// neither exists.
+/// Reads and parses `path`, falling back to its `.bak` if the file is missing, empty or damaged.
+/// Returns `None` if neither exists.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileError> {
-    let main = read_one(path)?;
-    let reason = match main {
+    let main_error = match read_one(path)? {
         Some(Ok(value)) => return Ok(Some(value)),
         Some(Err(reason)) => Some(reason),
         None => None,
     };
+
     let backup = backup_path(path);
-    match (read_one(&backup)?, reason) {
-        (Some(Ok(value)), reason) => {
-            let reason = reason.map_or_else(|| "missing or empty".to_owned(), |e| e.to_string());
+    match (read_one(&backup)?, main_error) {
+        (Some(Ok(value)), main_error) => {
+            let reason =
+                main_error.map_or_else(|| "missing or empty".to_owned(), |e| e.to_string());
             tracing::warn!(file = %path.display(), reason, "read the .bak instead");
             Ok(Some(value))
         }
@@ -72,6 +76,8 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileErr
     }
 }
 
+/// Reads and parses one file. Returns `None` if it is missing or blank. The outer error is an I/O
+/// error, and the inner one a parse error.
 fn read_one<T: DeserializeOwned>(
     path: &Path,
 ) -> Result<Option<Result<T, json::JsonError>>, ConfigFileError> {
@@ -79,33 +85,34 @@ fn read_one<T: DeserializeOwned>(
     Ok(text.map(|text| json::from_slice(&text)))
 }
 
-/// Adds a checksum of the text as the first field of its object. Apache's broker ignores the field,
-/// and drops it when it writes the file.
+/// Inserts a checksum of the JSON `object` as its first field. Apache's broker ignores the field,
+/// and drops it when it rewrites the file.
 pub fn with_checksum(object: &str) -> String {
     let fields = object.strip_prefix('{').unwrap_or(object);
     let checksum = crc32fast::hash(fields.as_bytes());
     format!("{CHECKSUM_PREFIX}{checksum},{fields}")
 }
 
-/// Whether another program or a person has written this file: it is valid JSON, but not as
-/// [`with_checksum`] made it.
+/// Whether another program or a person wrote the file: it is valid JSON, but lacks a matching
+/// checksum from [`with_checksum`].
 ///
 /// # Errors
 ///
 /// If the file exists but cannot be read.
 pub fn is_foreign(path: &Path) -> Result<bool, ConfigFileError> {
-    let Some(text) = if_exists(path, fs::read(path))? else {
+    let Some(bytes) = if_exists(path, fs::read(path))? else {
         return Ok(false);
     };
-    let text = String::from_utf8_lossy(&text);
-    let is_own = text
+
+    let text = String::from_utf8_lossy(&bytes);
+    let has_valid_checksum = text
         .strip_prefix(CHECKSUM_PREFIX)
         .and_then(|rest| rest.split_once(','))
         .is_some_and(|(sum, fields)| sum.parse() == Ok(crc32fast::hash(fields.as_bytes())));
-    Ok(!is_own && json::from_slice::<IgnoredAny>(text.as_bytes()).is_ok())
+    Ok(!has_valid_checksum && json::from_slice::<IgnoredAny>(text.as_bytes()).is_ok())
 }
 
-/// The result of a read of `path`; `None` if there is no such file.
+/// Converts the result of reading `path`, mapping "not found" to `None`.
 pub(crate) fn if_exists<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, ConfigFileError> {
     match read {
         Ok(value) => Ok(Some(value)),
@@ -121,6 +128,7 @@ pub(crate) fn if_exists<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>
 pub fn write(path: &Path, text: &str) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(directory)?;
+
     let backup = backup_path(path);
     if path.exists() {
         // The old file keeps its name until it is replaced, so one of the two names always has
@@ -133,22 +141,24 @@ pub fn write(path: &Path, text: &str) -> io::Result<()> {
             fs::copy(path, &backup)?;
         }
     }
+
     store::replace_file(path, text.as_bytes())
 }
 
-/// Creates an empty file that only the broker's own user can read, if there is none. Later writes
-/// keep this.
+/// Creates an empty file that only the broker's user can read, unless the file exists. Later writes
+/// preserve these permissions.
 pub fn ensure_private_file(path: &Path) {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+
     let created = fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))
         .and_then(|()| options.open(path).map(drop));
     if let Err(error) = created
         && error.kind() != io::ErrorKind::AlreadyExists
     {
-        // The write that follows fails for the same reason and is tried again.
+        // The write that follows will fail for the same reason, and will be retried.
         tracing::debug!(file = %path.display(), %error, "cannot create the file");
     }
 }
@@ -159,8 +169,8 @@ fn backup_path(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// The thread that writes config files. If a file is requested several times, only its newest text
-/// is written.
+/// Writes config files on a background thread. If several saves of a file are pending, only the
+/// newest content is written.
 #[derive(Debug)]
 pub struct ConfigFileWriter {
     shared: Arc<SharedConfigWriterState>,
@@ -175,12 +185,12 @@ struct SharedConfigWriterState {
 }
 
 /// The content of a file, or a function that returns it.
-enum EagerOrLazyConfigFileContent {
+enum FileContent {
     Ready(String),
     Later(Box<dyn FnOnce() -> String + Send>),
 }
 
-impl std::fmt::Debug for EagerOrLazyConfigFileContent {
+impl std::fmt::Debug for FileContent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Text")
     }
@@ -188,10 +198,11 @@ impl std::fmt::Debug for EagerOrLazyConfigFileContent {
 
 #[derive(Debug, Default)]
 struct ConfigWriterState {
-    pending: BTreeMap<PathBuf, EagerOrLazyConfigFileContent>,
-    /// The files whose last write has failed.
+    pending: BTreeMap<PathBuf, FileContent>,
+    /// An error log throttle for each file whose last write failed.
     error_log_throttles: BTreeMap<PathBuf, LogThrottle>,
-    /// When each file of [`ConfigFileWriter::save_later`] may be written again.
+    /// The earliest time at which each file saved with [`ConfigFileWriter::save_later`] may be
+    /// rewritten.
     next_write_at: BTreeMap<PathBuf, Instant>,
     flush_waiter_count: usize,
     is_writing: bool,
@@ -200,22 +211,35 @@ struct ConfigWriterState {
 }
 
 impl ConfigWriterState {
-    /// The requested file that is due first, and the time until then.
+    /// The pending file that is due first, and the time until it is due. While a flush is waiting,
+    /// every file is due immediately.
     fn next_due(&self) -> Option<(Duration, &PathBuf)> {
         let now = Instant::now();
-        let delay = |path| {
-            let due = self
-                .next_write_at
-                .get(path)
-                .filter(|_| self.flush_waiter_count == 0);
-            due.map_or(Duration::ZERO, |due| due.saturating_duration_since(now))
+        let is_flushing = self.flush_waiter_count > 0;
+        let delay = |path: &PathBuf| match self.next_write_at.get(path) {
+            Some(due_at) if !is_flushing => due_at.saturating_duration_since(now),
+            _ => Duration::ZERO,
         };
         self.pending.keys().map(|path| (delay(path), path)).min()
+    }
+
+    /// Schedules a retry of a failed write, unless newer content is pending, and logs the error.
+    fn record_failed_write(&mut self, path: PathBuf, text: String, error: &io::Error) {
+        let log_throttle = self.error_log_throttles.entry(path.clone()).or_default();
+        if log_throttle.record_failure(Instant::now(), &error.to_string()) {
+            tracing::error!(
+                "cannot write {}: {error}. A restart would lose the changes since the last write. The broker tries again every second: make room on the disk, or give it write access",
+                path.display()
+            );
+        }
+
+        self.pending.entry(path).or_insert(FileContent::Ready(text));
+        self.has_write_failed = true;
     }
 }
 
 impl ConfigFileWriter {
-    /// Starts the thread.
+    /// Creates a writer and starts its thread.
     pub fn start() -> io::Result<Self> {
         let shared = Arc::new(SharedConfigWriterState::default());
         let thread = runtime::thread::spawn("config-saver", {
@@ -229,8 +253,8 @@ impl ConfigFileWriter {
         })
     }
 
-    /// A writer for simulations. Only [`Self::flush`] and [`Self::stop`] write, so dropping it
-    /// loses the requested files, as `kill -9` does.
+    /// Creates a writer without a thread, for simulations. Only [`Self::flush`] and [`Self::stop`]
+    /// write, so dropping the writer loses the pending files, as `kill -9` does.
     pub fn without_thread() -> Self {
         Self {
             shared: Arc::default(),
@@ -239,30 +263,32 @@ impl ConfigFileWriter {
         }
     }
 
-    /// Requests that `path` is replaced by `text`. Call this under the lock of the encoded table,
-    /// because the last call wins.
+    /// Schedules replacing the content of `path` with `text`. The last call wins, so hold the lock
+    /// of the table that `text` encodes.
     pub fn save(&self, path: PathBuf, text: String) {
-        self.put(path, EagerOrLazyConfigFileContent::Ready(text));
+        self.put(path, FileContent::Ready(text));
     }
 
-    /// The same, but the text is made on the saver's thread, and only if there is no newer request.
-    /// After a write, the next one waits for a time that grows with the file, or for a flush.
+    /// Like [`Self::save`], but `text` is called on the writer's thread, and only if no newer save
+    /// has superseded it. After each write, the file is not rewritten until a flush, or until a
+    /// pause has passed that grows with the file's size.
     pub fn save_later(&self, path: PathBuf, text: impl FnOnce() -> String + Send + 'static) {
-        self.put(path, EagerOrLazyConfigFileContent::Later(Box::new(text)));
+        self.put(path, FileContent::Later(Box::new(text)));
     }
 
-    fn put(&self, path: PathBuf, text: EagerOrLazyConfigFileContent) {
+    fn put(&self, path: PathBuf, text: FileContent) {
         let mut state = self.shared.state.lock();
         state.pending.insert(path, text);
         state.has_write_failed = false;
         self.shared.changed.notify_all();
     }
 
-    /// Waits until all requested files are written. Returns false if a write has failed.
+    /// Waits until all pending files are written. Returns false if a write has failed.
     pub fn flush(&self) -> bool {
         let mut state = self.shared.state.lock();
         state.flush_waiter_count += 1;
         self.shared.changed.notify_all();
+
         while (state.is_writing || !state.pending.is_empty())
             && !state.has_write_failed
             && !state.is_stopped
@@ -273,11 +299,12 @@ impl ConfigFileWriter {
                 SharedConfigWriterState::write_next(&mut state);
             }
         }
+
         state.flush_waiter_count -= 1;
         state.pending.is_empty()
     }
 
-    /// Writes the requested files and ends the thread.
+    /// Writes the pending files and stops the thread.
     pub fn stop(&self) {
         self.flush();
         self.shared.state.lock().is_stopped = true;
@@ -299,18 +326,22 @@ impl Drop for ConfigFileWriter {
 }
 
 impl SharedConfigWriterState {
+    /// The main loop of the writer thread.
     fn run(&self) {
         let mut state = self.state.lock();
         loop {
             if state.is_stopped {
                 return;
             }
+
+            // After a failure, back off until the retry is due or a new save clears the flag.
             if state.has_write_failed {
                 if self.changed.wait_for(&mut state, RETRY_AFTER).timed_out() {
                     state.has_write_failed = false;
                 }
                 continue;
             }
+
             if Self::write_next(&mut state) {
                 self.changed.notify_all();
             } else if let Some((delay, _)) = state.next_due() {
@@ -321,44 +352,38 @@ impl SharedConfigWriterState {
         }
     }
 
-    /// Writes one of the requested files. Returns false if none is due.
+    /// Writes one pending file, releasing the lock during the write. Returns false if no file is
+    /// due.
     fn write_next(state: &mut MutexGuard<'_, ConfigWriterState>) -> bool {
-        let due = state
+        let due_path = state
             .next_due()
             .filter(|(delay, _)| delay.is_zero())
             .map(|(_, path)| path.clone());
-        let Some((path, text)) = due.and_then(|path| state.pending.remove_entry(&path)) else {
+        let Some((path, content)) = due_path.and_then(|path| state.pending.remove_entry(&path))
+        else {
             return false;
         };
+
         state.is_writing = true;
-        let is_paced = matches!(text, EagerOrLazyConfigFileContent::Later(_));
+        let is_paced = matches!(content, FileContent::Later(_));
         let (text, result) = MutexGuard::unlocked(state, || {
-            let text = match text {
-                EagerOrLazyConfigFileContent::Ready(text) => text,
-                EagerOrLazyConfigFileContent::Later(make) => make(),
+            let text = match content {
+                FileContent::Ready(text) => text,
+                FileContent::Later(make) => make(),
             };
             let result = write(&path, &text);
             (text, result)
         });
         state.is_writing = false;
+
         if is_paced {
             let pause = Duration::from_millis(text.len() as u64 / REWRITE_BYTES_PER_MS);
             let next = Instant::now() + pause.max(MIN_REWRITE_INTERVAL);
             state.next_write_at.insert(path.clone(), next);
         }
+
         if let Err(error) = result {
-            let log_throttle = state.error_log_throttles.entry(path.clone()).or_default();
-            if log_throttle.record_failure(Instant::now(), &error.to_string()) {
-                tracing::error!(
-                    "cannot write {}: {error}. A restart would lose the changes since the last write. The broker tries again every second: make room on the disk, or give it write access",
-                    path.display()
-                );
-            }
-            state
-                .pending
-                .entry(path)
-                .or_insert(EagerOrLazyConfigFileContent::Ready(text));
-            state.has_write_failed = true;
+            state.record_failed_write(path, text, &error);
         } else if state.error_log_throttles.remove(&path).is_some() {
             tracing::info!("{} is written again", path.display());
         }

@@ -6,7 +6,8 @@
 //! log records a *fork*: where each queue ended. A consumer may pull or commit past that end only
 //! after it has *crossed* the fork, by reading from the end or from an earlier offset.
 //!
-//! This file is plain data without I/O. Its lock is taken last, and may be taken on the event loop.
+//! This module holds plain data and does no I/O. Its lock is taken after all other locks, and may
+//! be taken on the event loop.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,24 +17,27 @@ use std::time::Duration;
 use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// A fork is forgotten after this time, because it also sends consumers back that only chose a
-/// later offset.
+/// A fork expires after this time, because it also rewinds consumers that merely chose a later
+/// offset.
 const FORK_LIFETIME_MS: i64 = 7 * 24 * 60 * 60 * 1000;
-/// Consumers that were running during the loss are expected back within this time after the fork.
+/// Consumers that were running during the loss are expected to reconnect within this time after the
+/// fork.
 const RECONNECT_PERIOD_MS: i64 = 10 * 60 * 1000;
-/// The oldest fork is forgotten if there are more.
+/// Maximum number of forks. A further fork replaces the oldest one.
 const MAX_FORKS: usize = 8;
-/// With more light queues than this, a fork leaves them out.
+/// A fork records the ends of light queues only if there are at most this many.
 pub(crate) const MAX_LIGHT_QUEUES: usize = 20_000;
-/// Limit of the remembered crossings: of groups, of broadcasting members, and of connections.
+/// Maximum number of entries in each table of crossings (groups, broadcasting members and
+/// connections).
 const MAX_CROSSINGS: usize = 50_000;
 /// After a member has crossed a fork for its group, the others still cross one by one for this long.
 /// A member that has not rebalanced yet may go on using a queue that another one has taken over.
 /// Stock clients send a heartbeat every 30 s, and rebalance every 20 s.
 const REBALANCE_PERIOD: Duration = Duration::from_mins(2);
-/// Limit of the remembered answers to requests for an offset.
+/// Maximum number of offsets that [`ForkTable::offer`] remembers.
 const MAX_OFFERED_OFFSETS: usize = 10_000;
-/// Most queues in one row, so that a long list can be split between records of the state log.
+/// Maximum number of queues in one row, so that a long list can be split between records of the
+/// state log.
 const QUEUES_PER_ROW: usize = 32;
 /// Client ids that differ only after this many bytes count as one consumer.
 const MAX_MEMBER_BYTES: usize = 256;
@@ -44,11 +48,11 @@ const MAX_MEMBER_BYTES: usize = 256;
 pub struct ForkId {
     /// Where the log ended, in bytes.
     pub position: u64,
-    /// When a master continued it, in milliseconds since 1970.
+    /// When a master continued the log, in milliseconds since 1970.
     pub time_ms: i64,
 }
 
-/// A consumer group, or one of its broadcasting members, in one queue.
+/// A reader of one queue: either a whole consumer group, or one of its broadcasting members.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct QueueReader {
@@ -60,7 +64,7 @@ pub struct QueueReader {
 }
 
 impl QueueReader {
-    /// The group as a whole.
+    /// The reader that stands for a whole consumer group in this queue.
     pub fn of_group(group: &str, topic: &str, queue_id: i32) -> Self {
         Self {
             group: group.to_owned(),
@@ -70,7 +74,7 @@ impl QueueReader {
         }
     }
 
-    /// A member of this group that has offsets of its own.
+    /// The reader for one broadcasting member of this group, in the same queue.
     #[must_use]
     pub fn member(&self, client_id: &str) -> Self {
         Self {
@@ -80,25 +84,30 @@ impl QueueReader {
     }
 }
 
-/// The sender of a pull or a commit.
+/// Identifies the consumer that sent a pull or an offset commit.
+///
+/// Crossings are tracked for the group, for the connection and, if the consumer broadcasts, for the
+/// individual member. The three fields provide the keys for these.
 #[derive(Clone, Debug)]
 pub struct ConsumerIdentity {
-    /// Its group, and the queue that the request names.
+    /// The consumer's group as a whole, together with the queue that the request names.
     pub group: QueueReader,
-    /// The client's end of its connection, also if the request was forwarded.
+    /// The socket address of the client, which identifies its connection. For a forwarded request,
+    /// this is still the address of the original client.
     pub address: SocketAddr,
-    /// What the heartbeats on that connection say about it.
+    /// Whether the consumer is a clustering or a broadcasting member of its group, according to the
+    /// heartbeats on its connection.
     pub membership: Membership,
 }
 
 /// How a consumer belongs to its group.
 #[derive(Clone, Debug)]
 pub enum Membership {
-    /// Its connection has not sent a heartbeat, or its request was forwarded.
+    /// The consumer has not sent a heartbeat on this connection, or its request was forwarded.
     Unknown,
-    /// It shares the offsets of its group.
+    /// The consumer shares the offsets of its group.
     Clustering,
-    /// It keeps its own offsets, under this name.
+    /// The consumer keeps its own offsets, so it crosses forks individually, as this reader.
     Broadcasting(QueueReader),
 }
 
@@ -108,7 +117,7 @@ pub enum Membership {
 pub(crate) enum ForkRow {
     /// A master has continued the log. Snapshots repeat the fork without this row.
     Created,
-    /// A fork. A queue for which no row [`Self::QueueEnds`] follows was empty.
+    /// Declares a fork. Queues that no later [`Self::QueueEnds`] row lists were empty at the fork.
     Fork { id: ForkId, has_light_queues: bool },
     /// The next offsets of some queues at a fork.
     QueueEnds {
@@ -118,7 +127,8 @@ pub(crate) enum ForkRow {
     },
     /// The reader has crossed this fork and all earlier ones.
     Crossed { reader: QueueReader, fork: ForkId },
-    /// The group has crossed no fork, although its first committed offset is past one.
+    /// The group has crossed no fork, although its first committed offset is past one. That offset
+    /// may come from lost messages.
     Unproven { group: QueueReader },
 }
 
@@ -132,16 +142,19 @@ struct Fork {
 }
 
 impl Fork {
-    /// Where a queue ended; `None` if that was not recorded.
+    /// The end offset of a queue at this fork, or `None` if the fork does not cover the queue.
     fn end(&self, topic: &str, queue_id: i32) -> Option<i64> {
         let is_lite = protocol::lite::parse_queue_name(topic).is_some();
-        if is_lite || store::is_light_queue(topic) && !self.has_light_queues {
+        let is_omitted_light_queue = !self.has_light_queues && store::is_light_queue(topic);
+        if is_lite || is_omitted_light_queue {
             return None;
         }
+
         let end = self.ends.get(topic).and_then(|ends| ends.get(&queue_id));
         Some(end.copied().unwrap_or(0))
     }
 
+    /// The state log rows that describe this fork.
     fn rows(&self) -> Vec<ForkRow> {
         let mut rows = vec![ForkRow::Fork {
             id: self.id,
@@ -161,7 +174,7 @@ impl Fork {
 
 /// A map that forgets its older half when it has more than `LIMIT` entries.
 struct BoundedMap<K, V, const LIMIT: usize> {
-    /// Each value with the number of the insertion that stored it.
+    /// Each value is stored with the sequence number of its insertion.
     entries: BTreeMap<K, (V, usize)>,
     insertions: usize,
 }
@@ -190,32 +203,35 @@ impl<K: Ord, V: Copy, const LIMIT: usize> BoundedMap<K, V, LIMIT> {
     }
 }
 
-/// The [time](REBALANCE_PERIOD) in which the crossing of a group does not apply to all its members.
+/// The [period](REBALANCE_PERIOD) during which a group's crossing does not yet apply to all its
+/// members.
 #[derive(Clone, Copy)]
 struct Rebalance {
-    /// Its end, on the monotonic clock.
+    /// When the period ends, on the monotonic clock.
     deadline: Duration,
-    /// The newest fork that the group had crossed before.
+    /// The newest fork that the group had crossed before the period began.
     previous_crossing: Option<ForkId>,
 }
 
 #[derive(Default)]
 struct Tables {
-    /// Oldest first.
+    /// The current forks, oldest first.
     forks: Vec<Fork>,
     /// The newest fork that each group has crossed, or `None` for [`ForkRow::Unproven`]. If a crossing
     /// is forgotten, the group's committed offset still proves it.
     group_crossings: BoundedMap<QueueReader, Option<ForkId>, MAX_CROSSINGS>,
-    /// The same for broadcasting members. A forgotten member would read everything since the fork
-    /// again, so a full table takes no further members instead.
+    /// The newest fork that each broadcasting member has crossed. A full table accepts no new
+    /// members instead of evicting old ones, because an evicted member would reread everything
+    /// since the fork.
     member_crossings: BTreeMap<QueueReader, ForkId>,
-    /// The same for the connections of a group. Not logged.
+    /// The newest fork that each connection of a group has crossed. Not in the state log.
     connection_crossings: BoundedMap<(SocketAddr, QueueReader), ForkId, MAX_CROSSINGS>,
-    /// By group. Not logged.
+    /// The latest rebalance period of each group. Not in the state log.
     rebalances: BoundedMap<QueueReader, Rebalance, MAX_CROSSINGS>,
-    /// The offsets that each connection was told, with their topic and queue id. Not logged.
+    /// The offsets that the broker has returned to clients, keyed by client address, topic, queue
+    /// id and offset. Not in the state log.
     offered_offsets: BoundedMap<(SocketAddr, String, i32, i64), (), MAX_OFFERED_OFFSETS>,
-    /// On the master: the rows that the state log lacks.
+    /// On the master: the rows that have not been appended to the state log yet.
     unlogged: Vec<ForkRow>,
 }
 
@@ -236,7 +252,7 @@ impl Tables {
                 }
             }
             ForkRow::QueueEnds { fork, topic, ends } => {
-                if let Some(fork) = self.forks.iter_mut().find(|known| known.id == fork) {
+                if let Some(fork) = self.forks.iter_mut().find(|other| other.id == fork) {
                     fork.ends.entry(topic).or_default().extend(ends);
                 }
             }
@@ -264,7 +280,7 @@ impl Tables {
         self.member_crossings.len() < MAX_CROSSINGS || self.member_crossings.contains_key(member)
     }
 
-    /// Notes a crossing, unless it is known.
+    /// Records a crossing, unless it is already recorded.
     fn record(&mut self, reader: &QueueReader, fork: ForkId, is_master: bool) {
         let is_new = if reader.member.is_empty() {
             self.group_crossing(reader) != Some(fork)
@@ -293,9 +309,9 @@ impl Tables {
         self.group_crossings.get(group) == Some(None)
     }
 
-    /// The number of forks up to and including this one; 0 if it is not known.
+    /// The number of forks up to and including `fork`; 0 if `fork` is `None` or not in the table.
     fn count_through(&self, fork: Option<ForkId>) -> usize {
-        let index = self.forks.iter().position(|known| Some(known.id) == fork);
+        let index = self.forks.iter().position(|other| Some(other.id) == fork);
         index.map_or(0, |index| index + 1)
     }
 
@@ -308,17 +324,18 @@ impl Tables {
 /// The oldest fork that a reader has not crossed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UncrossedFork {
-    /// Where the queue ended there, or how far the reader's group has come since. A higher offset of
-    /// the reader may come from lost messages.
+    /// The end offset of the queue at the fork, or the group's committed offset if that has
+    /// advanced further since. A higher offset of the reader may come from lost messages.
     pub end_offset: i64,
-    /// The newest fork. A reader that crosses the oldest one now has read nothing that was lost.
+    /// The newest fork. A reader that crosses the oldest fork now has read no lost messages, so it
+    /// crosses all forks up to this one.
     pub newest: ForkId,
 }
 
-/// The forks of the log, and who has crossed them. No function blocks.
+/// The forks of the log, and the readers that have crossed them. No method blocks.
 #[derive(Default)]
 pub struct ForkTable {
-    /// Lets requests pass without the lock.
+    /// Lets requests skip the lock while there is no fork.
     has_forks: AtomicBool,
     tables: Mutex<Tables>,
 }
@@ -332,9 +349,10 @@ impl ForkTable {
 
     /// The oldest fork that a consumer has not crossed.
     ///
-    /// `committed_offset` is that of its group, if it shares it. `now` is the time of the monotonic
-    /// clock. `is_relevant` gets the position of a fork, and says whether the topic's offsets have
-    /// continued since.
+    /// `committed_offset` is the group's committed offset, if the consumer shares the group's
+    /// offsets. `now` is the time of the monotonic clock. `is_relevant` receives the log position
+    /// of a fork, and returns false if the topic has been deleted since, so that its offsets began
+    /// anew.
     pub fn first_uncrossed(
         &self,
         consumer: &ConsumerIdentity,
@@ -350,8 +368,8 @@ impl ForkTable {
             .get(group)
             .filter(|rebalance| now < rebalance.deadline);
 
-        // A broadcasting member that passes with its group's crossing before its first heartbeat is
-        // sent back after that heartbeat.
+        // Count the forks that the consumer has crossed. A broadcasting member that relies on its
+        // group's crossing before its first heartbeat is rewound after that heartbeat.
         let logged_crossing = match (&consumer.membership, rebalance) {
             (Membership::Broadcasting(member), _) if tables.can_track(member) => {
                 tables.member_crossings.get(member).copied()
@@ -383,13 +401,13 @@ impl ForkTable {
         Some(UncrossedFork { end_offset, newest })
     }
 
-    /// Where a queue ended at the newest fork.
+    /// The end offset of a queue at the newest fork.
     pub(crate) fn newest_end(&self, topic: &str, queue_id: i32) -> Option<i64> {
         self.tables.lock().forks.last()?.end(topic, queue_id)
     }
 
-    /// Where a queue ended at the oldest fork whose consumers may still be reconnecting. `now_ms` is
-    /// in milliseconds since 1970.
+    /// The end offset of a queue at the oldest fork whose consumers may still be reconnecting.
+    /// `now_ms` is in milliseconds since 1970.
     pub fn recent_end(&self, topic: &str, queue_id: i32, now_ms: i64) -> Option<i64> {
         let tables = self.tables.lock();
         let is_recent = |fork: &&Fork| now_ms.saturating_sub(fork.id.time_ms) < RECONNECT_PERIOD_MS;
@@ -401,7 +419,8 @@ impl ForkTable {
         self.tables.lock().forks.last().map(|fork| fork.id)
     }
 
-    /// Notes that a consumer has crossed all forks up to this one. Only a master logs that.
+    /// Records that a consumer has crossed all forks up to `fork`. Only a master writes the
+    /// crossing to the state log.
     pub(crate) fn cross(
         &self,
         consumer: &ConsumerIdentity,
@@ -431,7 +450,8 @@ impl ForkTable {
         }
     }
 
-    /// Lets all members of a group that share its offsets pass all forks.
+    /// Marks all forks as crossed for a group, with immediate effect for all members that share its
+    /// offsets.
     pub(crate) fn exempt(&self, group: &QueueReader, is_master: bool) {
         let mut tables = self.tables.lock();
         if let Some(newest) = tables.forks.last().map(|fork| fork.id) {
@@ -440,7 +460,7 @@ impl ForkTable {
         }
     }
 
-    /// Notes a [`ForkRow::Unproven`].
+    /// Records that the group's committed offset does not prove a crossing ([`ForkRow::Unproven`]).
     pub(crate) fn distrust_commit(&self, group: QueueReader, is_master: bool) {
         let row = ForkRow::Unproven { group };
         self.tables.lock().append(row, is_master);
@@ -448,10 +468,11 @@ impl ForkTable {
 
     /// Whether the committed offset of this group may come from lost messages.
     pub fn is_commit_unproven(&self, group: &str, topic: &str, queue_id: i32) -> bool {
-        !self.is_empty() && {
-            let group = QueueReader::of_group(group, topic, queue_id);
-            self.tables.lock().is_unproven(&group)
+        if self.is_empty() {
+            return false;
         }
+        let reader = QueueReader::of_group(group, topic, queue_id);
+        self.tables.lock().is_unproven(&reader)
     }
 
     /// The fork that a broadcasting member has crossed before its first heartbeat, unless that
@@ -466,7 +487,8 @@ impl ForkTable {
         (tables.can_track(member) && !is_known).then_some(fork)
     }
 
-    /// Notes that a client was told this offset, for example as the end of the queue.
+    /// Records that the broker has returned this offset to a client, for example as the end of the
+    /// queue.
     pub fn offer(&self, client: SocketAddr, topic: &str, queue_id: i32, offset: i64) {
         if !self.is_empty() {
             let key = (client, topic.to_owned(), queue_id, offset);
@@ -474,7 +496,8 @@ impl ForkTable {
         }
     }
 
-    /// Whether the client was [told](Self::offer) this offset since the last fork.
+    /// Whether the broker has [returned](Self::offer) this offset to the client since the last
+    /// fork.
     pub fn was_offered(&self, client: SocketAddr, topic: &str, queue_id: i32, offset: i64) -> bool {
         let key = (client, topic.to_owned(), queue_id, offset);
         self.tables.lock().offered_offsets.get(&key).is_some()
@@ -507,7 +530,7 @@ impl ForkTable {
         });
     }
 
-    /// Forgets the forks that are too old, or that lie before the start of the log.
+    /// Removes the forks that have expired, or that lie before the start of the log.
     pub(crate) fn expire(&self, min_phy_offset: u64, now_ms: i64) {
         let is_current = |fork: &Fork| {
             fork.id.position >= min_phy_offset
@@ -527,6 +550,8 @@ impl ForkTable {
         }
     }
 
+    /// Changes the tables under their lock, and updates `has_forks`. Once no fork is left, all tables
+    /// are cleared.
     fn change(&self, change: impl FnOnce(&mut Tables)) {
         let mut tables = self.tables.lock();
         change(&mut tables);
@@ -546,19 +571,25 @@ impl ForkTable {
         std::mem::take(&mut self.tables.lock().unlogged)
     }
 
-    /// Undoes [`Self::take_unlogged`], because the log has refused the rows.
+    /// Undoes [`Self::take_unlogged`] after the state log has rejected the rows.
     pub(crate) fn restore_unlogged(&self, rows: Vec<ForkRow>) {
         self.tables.lock().unlogged.splice(..0, rows);
     }
 
+    /// The rows for a snapshot of the state log: all forks, and the crossings that still matter.
     pub(crate) fn snapshot_rows(&self) -> Vec<ForkRow> {
         let tables = self.tables.lock();
         let mut rows = Vec::from_iter(tables.forks.iter().flat_map(Fork::rows));
 
-        let groups = tables.group_crossings.entries.iter();
-        let groups = groups.map(|(group, (fork, _))| (group, *fork));
-        let members = tables.member_crossings.iter();
-        let members = members.map(|(member, fork)| (member, Some(*fork)));
+        let groups = tables
+            .group_crossings
+            .entries
+            .iter()
+            .map(|(group, (fork, _))| (group, *fork));
+        let members = tables
+            .member_crossings
+            .iter()
+            .map(|(member, fork)| (member, Some(*fork)));
         for (reader, crossing) in groups.chain(members) {
             let reader = reader.clone();
             match crossing {

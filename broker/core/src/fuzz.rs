@@ -1,5 +1,5 @@
-//! Reads random bytes as leases, state and filters. The fuzzer in `tests/fuzz/` calls these
-//! functions without limit, the tests below a limited number of times.
+//! Fuzz targets that parse arbitrary bytes as pop leases, state log records and filters. The fuzzer
+//! in `tests/fuzz/` calls them indefinitely, and the tests below a fixed number of times.
 
 use crate::filter::sql92::SqlExpression;
 use crate::pop::handle::ReceiptHandle;
@@ -7,7 +7,7 @@ use crate::pop::queue::QueuePopLeases;
 use crate::pop::record;
 use crate::pop::record::{PopLeaseRecordEncoder, PopLeaseRecordEntry};
 
-/// A text that is a receipt handle is written in the same form again.
+/// Checks that a valid receipt handle survives a round trip through its text form.
 pub fn receipt_handle(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
@@ -17,12 +17,14 @@ pub fn receipt_handle(bytes: &[u8]) {
     }
 }
 
-/// What a record of leases contains can be carried out, and is written in the same form again.
+/// Checks that the entries of a lease record can be applied, and survive a round trip through the
+/// encoder.
 pub fn leases(bytes: &[u8]) {
     let mut queue = QueuePopLeases::default();
-    let mut writer = PopLeaseRecordEncoder::default();
+    let mut encoder = PopLeaseRecordEncoder::default();
     let mut entries = Vec::new();
-    let whole = record::read(bytes, |entry| {
+
+    let decode_result = record::read(bytes, |entry| {
         match &entry {
             PopLeaseRecordEntry::Change {
                 group,
@@ -31,31 +33,38 @@ pub fn leases(bytes: &[u8]) {
                 change,
             } => {
                 queue.apply(change);
-                writer.push(group, topic, *id, change);
+                encoder.push(group, topic, *id, change);
             }
-            PopLeaseRecordEntry::GroupCleared(group) => writer.push_group_cleared(group),
+            PopLeaseRecordEntry::GroupCleared(group) => encoder.push_group_cleared(group),
         }
         entries.push(entry);
     });
+
+    // The queries must not panic, whatever state the entries have produced.
     let _ = (
         queue.committable_offset(),
         queue.messages(),
         queue.expired(i64::MAX, 99),
     );
-    if whole.is_err() || entries.is_empty() {
+
+    // Only a valid record with entries can be compared after the round trip.
+    if decode_result.is_err() || entries.is_empty() {
         return;
     }
-    let mut again = entries.into_iter();
-    let read = record::read(writer.body(), |entry| assert_eq!(again.next(), Some(entry)));
-    assert!(read.is_ok() && again.next().is_none());
+    let mut expected_entries = entries.into_iter();
+    let round_trip = record::read(encoder.body(), |entry| {
+        assert_eq!(expected_entries.next(), Some(entry));
+    });
+    assert!(round_trip.is_ok() && expected_entries.next().is_none());
 }
 
-/// The rows of a record of the state log can be merged, and are written in the same form again.
+/// Checks that the rows of a state log record can be merged, and survive a round trip.
 pub fn state_log_record(bytes: &[u8]) {
     crate::state_log::record::fuzz(bytes);
 }
 
-/// The first line is an expression. If it is valid, it decides about the rest as properties.
+/// Parses the first line as an SQL92 expression. If it is valid, evaluates it with the remaining
+/// bytes as message properties.
 pub fn sql92(bytes: &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
     let text = String::from_utf8_lossy(parts.next().unwrap_or_default());
@@ -68,7 +77,7 @@ pub fn sql92(bytes: &[u8]) {
 mod tests {
     use proptest::prelude::*;
 
-    /// The beginning of a list: its version, and that names follow.
+    /// The header of a lease list: its version, and the marker that names follow.
     const BEGIN: [u8; 2] = [2, 1];
 
     const NUMBER: &str = "(null|-?[0-9]|-?9223372036854775807|2147483647)";

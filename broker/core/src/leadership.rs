@@ -1,8 +1,8 @@
 //! The only writer of a broker's role, in every replication mode (upstream
 //! `ReplicasManager.changeToMaster` and `changeToSlave`, `DLedgerRoleChangeHandler`).
 //!
-//! Replication decides who leads, and does its work on the log: the gate, truncation, epochs. It
-//! reports each decision here. The master's services follow the role
+//! Replication decides who leads, and handles the log itself: its write gate, truncation and
+//! epochs. It reports each decision to this module. The master's services then follow the role
 //! ([`ReplicaRoleWatch::signal`](crate::node::role::ReplicaRoleWatch::signal)).
 
 use protocol::constants::MASTER_ID;
@@ -15,7 +15,7 @@ use crate::state::BrokerState;
 #[derive(Clone, Copy)]
 pub struct Leadership<'a>(&'a BrokerState);
 
-/// Shows that [`Leadership::prepare`] has run.
+/// Proof that [`Leadership::prepare`] has run, which [`Leadership::lead`] requires.
 #[must_use]
 pub struct MasterPromotionPreparedToken(());
 
@@ -24,7 +24,7 @@ pub struct MasterPromotionPreparedToken(());
 pub enum RoleAfterStepDown {
     /// A slave with this broker id. A broker that was not master yet keeps its role.
     Slave(i64),
-    /// It leaves the routes.
+    /// A broker without a role, which is removed from the routes.
     Undecided,
 }
 
@@ -33,12 +33,13 @@ impl<'a> Leadership<'a> {
         Self(broker)
     }
 
-    /// Applies the rest of the state log and begins to write it. Corrects offsets that are beyond
-    /// the end of their queues; otherwise consumers and delay levels would skip the next messages.
-    /// Blocks.
+    /// Applies the rest of the state log and becomes its writer. Corrects offsets that are past the
+    /// end of their queues; otherwise consumers and delay levels would skip the next messages. This
+    /// call blocks.
     pub fn prepare(self) -> MasterPromotionPreparedToken {
         let broker = self.0;
         broker.pending_send_acks.forget_ended_epoch();
+
         broker.state_log.begin_writing(|| {
             broker.store.record_promotion();
             broker.schedule.correct_offsets();
@@ -47,15 +48,17 @@ impl<'a> Leadership<'a> {
                 |topic, queue_id| broker.store.cached_end_offset(topic, queue_id),
                 |topic, highest| broker.state_log.continue_lite_queue(topic, highest),
             );
+
             let mut progress = broker.schedule.delivery_progress();
             if broker.store.max_offset(TIMER_TOPIC, 0) == 0 {
-                // Without this, the files of the timers would count until the first delivery ends.
+                // Otherwise the timer files would stay in effect until the first delivery ends.
                 progress.timers = Some(TimerDeliveryProgress::default());
             }
             progress
         });
+
         if broker.node.elects_master() {
-            // The next master may have nothing but the log.
+            // The next master may have only the log, and none of this broker's metadata files.
             broker.state_log.log_detached_metadata();
         }
         MasterPromotionPreparedToken(())
@@ -65,6 +68,7 @@ impl<'a> Leadership<'a> {
     pub fn lead(self, _prepared: MasterPromotionPreparedToken, term: u64) {
         debug_assert_eq!(term != 0, self.0.node.elects_master());
         self.0.metadata_sync.set_filling(false);
+
         self.0.node.role.update(|role| {
             *role = ReplicaRoleAndMasterInfo {
                 role: ReplicaRole::Master,
@@ -75,22 +79,23 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    /// Ends the master's role, but not its waiting sends or the writing of the state log. They
-    /// finish while the slaves get the end of the log; call [`Self::step_down`] after that.
+    /// Gives up the master role, but lets waiting sends and state log writes continue. They finish
+    /// while the slaves receive the end of the log; call [`Self::step_down`] after that.
     pub fn begin_handover(self, broker_id: i64) {
         self.0.node.role.update(|role| {
             if role.role == ReplicaRole::Master {
-                (role.role, role.broker_id) = (ReplicaRole::Slave, broker_id);
+                role.role = ReplicaRole::Slave;
+                role.broker_id = broker_id;
             }
         });
     }
 
-    /// Ends the master's role, and then everything that it has not confirmed: see
-    /// [`BrokerState::mark_unknown_behind`], also for `committed`.
+    /// Gives up the master role, and then abandons all writes that are not confirmed. The log is
+    /// known to be committed up to `committed`; see [`BrokerState::mark_unknown_behind`].
     ///
     /// The role ends first, so that no request begins to wait after the waiting ones were answered.
-    /// A closed gate would prevent that, too, but a log with fixed roles has none, and one whose
-    /// disk hangs cannot be closed.
+    /// Closing the write gate would prevent that too, but a log with fixed roles has no gate, and
+    /// the gate cannot be closed while the disk hangs.
     pub fn step_down(self, next: RoleAfterStepDown, committed: u64) {
         match next {
             RoleAfterStepDown::Slave(broker_id) => self.begin_handover(broker_id),
@@ -99,15 +104,18 @@ impl<'a> Leadership<'a> {
             }
         }
         debug_assert!(!self.0.node.is_master());
+
         self.0.mark_unknown_behind(committed);
         debug_assert!(!self.0.state_log.is_writer(), "only a master writes");
     }
 
-    /// Makes a broker that is not master a slave in this term. Without `master`, it keeps the
-    /// addresses that it has.
+    /// Makes a broker that is not master a slave in this term. If `master` is `None`, the broker
+    /// keeps the master addresses that it already has.
     pub fn follow(self, broker_id: i64, term: u64, master: Option<MasterAddress>) {
         self.update_non_master(|role| {
-            (role.role, role.broker_id, role.term) = (ReplicaRole::Slave, broker_id, term);
+            role.role = ReplicaRole::Slave;
+            role.broker_id = broker_id;
+            role.term = term;
             if let Some(master) = master {
                 role.master = master;
             }
@@ -122,8 +130,8 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    /// Changes the addresses of the broker's master. Does nothing on a master, nor with fixed roles
-    /// on one that does not serve yet.
+    /// Changes the addresses of the broker's master. Does nothing on a master, or on a broker with
+    /// a fixed role that does not serve yet.
     pub fn update_master(self, change: impl FnOnce(&mut MasterAddress)) {
         let node = &self.0.node;
         node.role.update(|role| match role.role {

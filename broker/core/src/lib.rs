@@ -1,7 +1,8 @@
 //! The shared state of a broker: data and handles. This crate has no code for requests, replication
 //! or elections.
 //!
-//! The crate `broker` builds on it: requests, replication, dledger groups, registration.
+//! The `broker` crate builds on this one, and adds request handling, replication, dledger groups
+//! and registration.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

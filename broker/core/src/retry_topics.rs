@@ -1,10 +1,15 @@
-//! Who owns a retry topic.
+//! Determines which consumer group owns a retry topic.
 //!
-//! Its name does not tell: `%RETRY%a_b_c` is that of the group `a_b_c` for pulls, and those of `a`
-//! for pops of `b_c` and of `a_b` for pops of `c` (upstream `KeyBuilder`). A group that pops owns
-//! it if it has a committed offset there, which it gets before its first retry is stored. Retries
-//! whose name could be another group's go to the topic with the second form, `%RETRY%a+b_c`, which
-//! is unique because names have no `+`. So nothing new is stored, and Apache's brokers agree.
+//! The name alone is ambiguous (upstream `KeyBuilder`). `%RETRY%a_b_c` can be the retry topic of:
+//!
+//! - the group `a_b_c`, for pulls,
+//! - the group `a`, for pops from the topic `b_c`,
+//! - the group `a_b`, for pops from the topic `c`.
+//!
+//! A group that pops owns the topic if it has a committed offset there, which it gets before its
+//! first retry is stored. If the name could be another group's, retries go to the topic with the
+//! second form, `%RETRY%a+b_c`, which is unique because names contain no `+`. So no additional
+//! state is stored, and Apache's brokers reach the same result.
 
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
@@ -14,46 +19,63 @@ use crate::state::BrokerMetadata;
 /// The consumers whose messages a retry topic holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryTopicOwner<'a> {
-    /// Their group.
+    /// The consumer group.
     pub group: &'a str,
-    /// The topic from which they pop; `None` for the retry topic of pulls.
+    /// The topic from which the group pops; `None` for the retry topic of pulls.
     pub pop_topic: Option<&'a str>,
 }
 
-/// The groups and topics that give this name, which is without its prefix.
+/// Every way to split a retry topic's name, without its `%RETRY%` prefix, into a group and a topic.
 fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
     name.match_indices('_')
-        .map(|(at, _)| (&name[..at], &name[at + 1..]))
+        .map(|(index, _)| (&name[..index], &name[index + 1..]))
 }
 
 impl BrokerMetadata {
-    /// The owner of a retry topic; `None` for other topics. If the tables name no owner, it is the
-    /// group that asks, if the name fits it.
+    /// Returns the owner of a retry topic, or `None` for other topics. If the metadata does not
+    /// identify an owner, it is the group `requesting_group`, provided that the name fits that group.
     pub fn retry_topic_owner<'a>(
         &self,
         topic: &'a str,
-        asking: Option<&str>,
+        requesting_group: Option<&str>,
     ) -> Option<RetryTopicOwner<'a>> {
         let name = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)?;
-        let is_asking = |(group, _): &(&str, &str)| Some(*group) == asking;
-        let popping = name.split_once('+').or_else(|| {
-            // Groups in a store of Apache's broker may share a topic.
-            let claims = || self.claims(topic);
-            let own = claims().find(is_asking);
-            let is_of_pulls =
-                || self.groups.find(name).is_some() || self.offsets.query(name, topic, 0).is_some();
-            if own.is_some() || is_of_pulls() {
-                return own;
-            }
-            claims().next().or_else(|| splits(name).find(is_asking))
-        });
+        let pop_owner = name
+            .split_once('+')
+            .or_else(|| self.ambiguous_pop_owner(topic, name, requesting_group));
         Some(RetryTopicOwner {
-            group: popping.map_or(name, |(group, _)| group),
-            pop_topic: popping.map(|(_, popped)| popped),
+            group: pop_owner.map_or(name, |(group, _)| group),
+            pop_topic: pop_owner.map(|(_, pop_topic)| pop_topic),
         })
     }
 
-    /// Whether a retry topic holds messages of a group that pops, other than this one.
+    /// The group and popped topic of a retry topic whose `name` (without the prefix) has no `+`.
+    /// Returns `None` if it is the retry topic of pulls.
+    fn ambiguous_pop_owner<'a>(
+        &self,
+        topic: &'a str,
+        name: &'a str,
+        requesting_group: Option<&str>,
+    ) -> Option<(&'a str, &'a str)> {
+        let is_requester = |(group, _): &(&str, &str)| Some(*group) == requesting_group;
+
+        // In a store that Apache's broker has written, several groups may share a retry topic.
+        if let Some(claim) = self.claims(topic).find(is_requester) {
+            return Some(claim);
+        }
+
+        let is_pull_retry_topic =
+            self.groups.find(name).is_some() || self.offsets.query(name, topic, 0).is_some();
+        if is_pull_retry_topic {
+            return None;
+        }
+
+        self.claims(topic)
+            .next()
+            .or_else(|| splits(name).find(is_requester))
+    }
+
+    /// Whether a retry topic holds the pop retries of a group other than `group`.
     pub fn is_retry_topic_of_other(&self, topic: &str, group: &str) -> bool {
         self.claims(topic).any(|(other, _)| other != group)
     }
@@ -66,8 +88,8 @@ impl BrokerMetadata {
                 .is_some_and(|owner| owner.group == group)
     }
 
-    /// The form of the retry topic for new retries of a group's pops: the first one, which all
-    /// clients know, unless its name could be another group's.
+    /// Chooses the form of the retry topic for new retries of a group's pops. This is the first
+    /// form, which all clients know, unless that name could be another group's.
     pub fn pop_retry_kind(&self, group: &str, popped: &str) -> PopSourceTopicKind {
         let topic = PopSourceTopicKind::Retry.topic(group, popped);
         let name = &topic[RETRY_GROUP_TOPIC_PREFIX.len()..];

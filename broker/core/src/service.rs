@@ -16,7 +16,7 @@ use store::Clock;
 /// The wall clock may be set while a service waits, so it is read again in this interval.
 pub const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Background work that is done in steps. An instance lives from one start to the next stop.
+/// Background work that is done in steps. An instance lives from one start until the next stop.
 pub trait Service: Send {
     /// The signal that wakes and stops this service.
     fn signal(&self) -> &Arc<ServiceWakeupSignal>;
@@ -34,11 +34,11 @@ pub trait Service: Send {
 pub enum ServiceNextStepSchedule {
     /// At once.
     Again,
-    /// At this time of the wall clock, in milliseconds since 1970.
+    /// At this wall-clock time, in milliseconds since 1970.
     At(i64),
-    /// After this time.
+    /// After this delay.
     After(Duration),
-    /// The step has failed, and is repeated after this time.
+    /// The step has failed, and is retried after this delay.
     Retry(Duration),
     /// When the service is woken.
     Idle,
@@ -64,19 +64,19 @@ impl ServiceWakeupSignal {
         self.is_stopped.load(Ordering::SeqCst)
     }
 
-    /// The same as a flag, for long reads of the store.
+    /// The flag that [`Self::is_stopped`] reads, so that long reads of the store can be cancelled.
     pub fn stop_flag(&self) -> &AtomicBool {
         &self.is_stopped
     }
 
-    /// Blocks for this time, or until the stop.
+    /// Blocks for this duration, or until the service is stopped.
     pub fn sleep(&self, time: Duration) {
         self.changed
             .wait_while_for(&mut self.is_woken.lock(), |_| !self.is_stopped(), time);
     }
 
-    /// Blocks until a wake-up or the stop, which it consumes. Returns false if the time is over
-    /// first.
+    /// Blocks until the service is woken or stopped, and consumes the wake-up. Returns false on
+    /// timeout.
     pub fn wait(&self, timeout: Option<Duration>) -> bool {
         let mut is_woken = self.is_woken.lock();
         let is_waiting = |is_woken: &mut bool| !*is_woken && !self.is_stopped();
@@ -93,26 +93,31 @@ impl ServiceWakeupSignal {
     fn wait_for_step(&self, next: ServiceNextStepSchedule, clock: &dyn Clock) {
         match next {
             ServiceNextStepSchedule::Again => {}
-            ServiceNextStepSchedule::At(at_ms) => {
-                while let Ok(rest_ms @ 1..) = u64::try_from(at_ms.saturating_sub(clock.now_ms()))
-                    && !self.wait(Some(
-                        Duration::from_millis(rest_ms).min(CLOCK_CHECK_INTERVAL),
-                    ))
-                {}
-            }
+            ServiceNextStepSchedule::At(at_ms) => self.wait_until(at_ms, clock),
             ServiceNextStepSchedule::After(time) => drop(self.wait(Some(time))),
             ServiceNextStepSchedule::Retry(time) => self.sleep(time),
             ServiceNextStepSchedule::Idle => drop(self.wait(None)),
         }
     }
+
+    /// Blocks until the wall clock reaches `deadline_ms`, or the service is woken or stopped.
+    fn wait_until(&self, deadline_ms: i64, clock: &dyn Clock) {
+        while let Ok(remaining_ms @ 1..) = u64::try_from(deadline_ms.saturating_sub(clock.now_ms()))
+        {
+            let timeout = Duration::from_millis(remaining_ms).min(CLOCK_CHECK_INTERVAL);
+            if self.wait(Some(timeout)) {
+                return;
+            }
+        }
+    }
 }
 
-/// Who calls the steps of services.
+/// How the steps of services are run.
 #[derive(Clone)]
 pub enum ThreadedOrManualServiceMode {
     /// A thread for each service, which waits on this clock for [`ServiceNextStepSchedule::At`].
     Threads(Arc<dyn Clock>),
-    /// The caller of [`ServiceRunner::step`].
+    /// No thread is started. A simulation or test calls [`ServiceRunner::step`].
     Manual,
 }
 
@@ -129,7 +134,7 @@ enum RunningService {
 }
 
 impl ServiceRunner {
-    /// `name` is the name of the thread.
+    /// Creates a runner whose thread has this `name`.
     pub fn new(name: &'static str, executor: ThreadedOrManualServiceMode) -> Self {
         Self {
             name,
@@ -138,7 +143,7 @@ impl ServiceRunner {
         }
     }
 
-    /// Starts the service, unless one is running.
+    /// Starts the service, unless this runner is already running one.
     ///
     /// # Errors
     ///
@@ -148,26 +153,30 @@ impl ServiceRunner {
         if running.is_some() {
             return Ok(());
         }
+
         let signal = Arc::clone(service.signal());
         signal.is_stopped.store(false, Ordering::SeqCst);
         let ThreadedOrManualServiceMode::Threads(clock) = self.executor.clone() else {
             *running = Some(RunningService::Manual(Box::new(service)));
             return Ok(());
         };
+
         let run = move || {
-            let steps = panic::catch_unwind(AssertUnwindSafe(|| {
+            let outcome = panic::catch_unwind(AssertUnwindSafe(|| {
                 while !service.signal().is_stopped() {
                     let next = service.step();
                     service.signal().wait_for_step(next, &*clock);
                 }
             }));
-            // After a panic, the service still finishes, but only when it is stopped.
+
+            // After a panic, `finish` is still called, but not before the service is stopped.
             while !service.signal().is_stopped() {
                 service.signal().wait(None);
             }
             service.finish();
-            steps.unwrap_or_else(|payload| panic::resume_unwind(payload));
+            outcome.unwrap_or_else(|payload| panic::resume_unwind(payload));
         };
+
         let thread = runtime::thread::spawn(self.name, run)?;
         *running = Some(RunningService::Thread(signal, thread));
         Ok(())

@@ -1,5 +1,5 @@
-//! The state that the parts of a broker share. It starts nothing and calls no running part. Running
-//! parts have a reference to it and write values into it.
+//! The state that the components of a broker share. It starts nothing and calls no running
+//! component. The components hold a reference to it and write values into it.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -46,34 +46,36 @@ use crate::replication::replicas::SlaveReplicaSet;
 use crate::state_log::StateLog;
 use crate::transaction::HalfMessageTable;
 
-/// Limit of concurrent reads from disk for pulls. It keeps a disk busy and leaves enough for other
-/// work.
+/// Maximum number of concurrent disk reads for pulls. This keeps a disk busy, and leaves enough
+/// capacity for other work.
 const COLD_READERS: usize = 4;
 /// Limit of concurrent administrative requests that may block.
 const BLOCKING_WORKERS: usize = 8;
-/// Limit of tasks that wait for such a thread; further ones are refused as overload.
+/// Maximum number of tasks in a [`BlockingPool`]. Further ones are rejected as overload.
 const MAX_BLOCKING_WAITING: usize = 10_000;
 /// Limit of pulls that wait for memory; further ones are refused as overload.
 const MAX_PULLS_WAITING_FOR_MEMORY: usize = 20_000;
-/// If a message of the broker itself is not written within this time, storing it has failed.
+/// Timeout for writing a message that the broker itself produces.
 const INNER_PUT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The reports of slaves wake no blocked thread, so it looks at them in this interval.
+/// Reports from slaves do not wake blocked threads, so a thread that waits for replication polls at
+/// this interval.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The end of the commit log at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct CommitLogEndSnapshot {
-    /// [`PendingSendAckTable::epoch`]
+    /// The value of [`PendingSendAckTable::epoch`] at that moment.
     ack_epoch: u64,
     phy_offset: u64,
 }
 
-/// How safe a change of topics, groups or users must be before its response.
+/// How durable a change of topics, groups or users must be before the broker responds.
 #[derive(Clone, Copy, Debug)]
 pub enum MetadataAckLevel {
-    /// In this broker's log.
+    /// Appended to this broker's log.
     Appended,
-    /// Synced, and replicated like a send. Has [`BrokerState::log_end`] from before the change.
+    /// Flushed, and replicated like a message. Contains [`BrokerState::log_end`] from before the
+    /// change.
     Durable(CommitLogEndSnapshot),
 }
 
@@ -116,25 +118,25 @@ impl MasterUnavailableReason {
     }
 }
 
-/// Why a record of the broker is not known to be as safe as an acknowledged message.
+/// Why a record of the broker is not known to be as durable as an acknowledged message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurabilityWaitError {
     /// The log refused the record.
     #[error(transparent)]
     Refused(#[from] PutError),
-    /// The record is in this broker's log, and may still be lost with it.
+    /// The record is in this broker's log, but would be lost if that log were.
     #[error("the disk or the other brokers of the group did not confirm it in time")]
     Unconfirmed,
-    /// Nothing was changed.
+    /// This broker is not the master, so nothing was changed.
     #[error("service not available now: this broker does not lead its group")]
     NotMaster,
 }
 
-/// The state that the parts of a broker share: data and handles.
+/// The state that the components of a broker share: data and handles.
 pub struct BrokerState {
     /// The broker itself: settings, role, statistics.
     pub node: BrokerNode,
-    /// The log.
+    /// The message store, with the commit log and the queues.
     pub store: Arc<MessageStore>,
     /// Topics, groups and offsets.
     pub metadata: BrokerMetadata,
@@ -146,7 +148,7 @@ pub struct BrokerState {
     pub pending_send_acks: PendingSendAckTable,
     /// Pulls that wait for messages.
     pub suspended_polls: PullRequestHoldService,
-    /// How much consumers read from the old part of the log.
+    /// Limits how much consumers read from the old part of the log.
     pub cold_reads: ColdReadLimiter,
     /// The parsed filters of consumers.
     pub filters: FilterCache,
@@ -158,7 +160,7 @@ pub struct BrokerState {
     pub pop_leases: PopLeaseTable,
     /// Subscriptions to lite topics.
     pub lite_subscriptions: Arc<LiteSubscriptionTable>,
-    /// Delivers messages that are due at a time of their own.
+    /// Delivers timer messages, each of which has its own delivery time.
     pub timers: Arc<TimerMessageService>,
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
@@ -170,12 +172,12 @@ pub struct BrokerState {
     pub metadata_sync: MetadataSyncState,
     /// On a slave: whether it acts for its master.
     pub acting_master: ActingMasterState,
-    /// Connections to other masters, for replies to producers that only they know, and for messages
-    /// that are due while the master of this group is gone.
+    /// Connections to other masters. They carry replies to producers that are connected only there,
+    /// and messages that become due while the master of this group is down.
     pub other_masters_client: RemotingClient,
-    /// Connections for questions to name servers.
+    /// Connections for requests to name servers.
     pub namesrv_client: RemotingClient,
-    /// Routes for clients that ask this broker for them.
+    /// Cached topic routes, for clients that request routes from this broker.
     pub routes: TopicRouteCache,
     /// Threads and memory for requests that are not served on their connection's task.
     pub pools: SlowRequestResourcePools,
@@ -196,21 +198,22 @@ pub struct BrokerMetadata {
     pub offsets: Arc<ConsumerOffsetManager>,
     /// Which groups consume with pops.
     pub request_modes: Arc<MessageRequestModeManager>,
-    /// Users of 5.3 and their permissions.
+    /// The users of RocketMQ 5.3's access control, and their permissions.
     pub users: Arc<AclUserManager>,
     /// Writes the JSON files.
     pub config_writer: Arc<ConfigFileWriter>,
 }
 
 impl BrokerMetadata {
-    /// The users that have a quota, then the topics, each by name.
+    /// The names and limiters of everything that has a quota: users, then topics, then consumer
+    /// groups, each sorted by name.
     pub fn quotas(&self) -> Vec<(String, Arc<QuotaLimiter>)> {
         let topics = self.topics.table();
-        let of_topics = topics
+        let topic_quotas = topics
             .iter()
             .filter_map(|topic| Some((topic.name().to_owned(), topic.quota.clone()?)));
         let mut limiters = self.users.quotas();
-        limiters.extend(of_topics.chain(self.groups.quotas()));
+        limiters.extend(topic_quotas.chain(self.groups.quotas()));
         limiters.sort_by_cached_key(|(name, limiter)| (limiter.scope() as u8, name.clone()));
         limiters
     }
@@ -225,11 +228,11 @@ pub struct ClientManagers {
     pub producers: ProducerManager,
     /// Connections that have sent a heartbeat.
     pub connections: ClientConnectionTable,
-    /// Limits what the tables of consumers and producers hold.
+    /// Limits the memory that the tables of consumers and producers use.
     pub registration_memory: ClientRegistrationMemoryTracker,
     /// Locks of ordered consumers.
     pub locks: Arc<RebalanceLockManager>,
-    /// Consumers that a new master makes rebalance.
+    /// Consumers that a new master forces to rebalance.
     pub forced_rebalances: ForcedRebalanceTable,
     /// Groups that have just begun to read a topic.
     pub new_readers: crate::client::NewReaderTable,
@@ -250,15 +253,16 @@ pub struct SlowRequestResourcePools {
     pub admin_requests: BlockingPool,
     /// One permit for each pull that waits for memory.
     pub waiting_pull_permits: Arc<Semaphore>,
-    /// For oneway sends that wait for a quota. They may wait for hours, so they have their own.
+    /// Memory for oneway sends that wait for a quota. They may wait for hours, so they have their
+    /// own pool.
     pub throttled_oneway_sends: memory::MemoryPool,
-    /// The records of large responses that are being sent, by the address of their queue and the
-    /// offset behind them.
+    /// The records of large responses that are being sent, keyed by the memory address of their
+    /// queue and the queue offset after them.
     pub shared_response_buffers: SendBufferInterner<(usize, i64)>,
 }
 
 impl SlowRequestResourcePools {
-    /// Uses the runtime of the caller.
+    /// Creates the pools on the caller's runtime.
     pub fn new() -> Self {
         Self {
             cold_reads: BlockingPool::new(COLD_READERS),
@@ -301,16 +305,17 @@ impl BlockingPool {
             self.waiting_task_count.fetch_sub(1, Ordering::Relaxed);
             return false;
         }
+
         let permits = Arc::clone(&self.permits);
-        let waiting = Arc::clone(&self.waiting_task_count);
+        let task_count = Arc::clone(&self.waiting_task_count);
         self.runtime.spawn(async move {
             let permit = permits.acquire_owned().await;
-            let done = runtime::task::spawn_blocking(move || {
+            let task = runtime::task::spawn_blocking(move || {
                 let _permit = permit;
                 work();
             });
-            let _ = done.await;
-            waiting.fetch_sub(1, Ordering::Relaxed);
+            let _ = task.await;
+            task_count.fetch_sub(1, Ordering::Relaxed);
         });
         true
     }
@@ -326,11 +331,12 @@ impl BlockingPool {
     }
 
     /// Blocks until the future is ready. Call it only on a thread that may block.
-    pub fn wait<T>(&self, what: impl Future<Output = T>) -> T {
-        self.runtime.block_on(what)
+    pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
     }
 }
 
+/// The threads that are blocked until a watermark of the commit log advances.
 #[derive(Default)]
 struct CommitLogWritePositionCondvar {
     waiter_count: AtomicUsize,
@@ -359,16 +365,20 @@ impl BrokerState {
         let master_client = node.client();
         let namesrv_client = node.name_server_client();
         let clients = ClientManagers::default();
-        // With fixed roles the master may be gone for long, so a slave serves what it has. Without
-        // name servers it would never learn that it has caught up.
+
+        // With fixed roles the master may be down for a long time, so a slave serves what it has,
+        // unless its log is empty. A slave without name servers would never learn that it has
+        // caught up.
         let is_new_slave = node.role.role() == ReplicaRole::Slave
             && store.written_offset() == store.min_phy_offset()
             && !node.config().namesrv_addr.is_empty();
         let metadata_sync = MetadataSyncState::default();
         metadata_sync.set_filling(node.elects_master() || is_new_slave);
+
         if node.elects_master() {
             state_log.include_locks(Arc::clone(&clients.locks));
         }
+
         Self {
             routes: TopicRouteCache::new(namesrv_client.clone(), &node.config().namesrv_addr),
             namesrv_client,
@@ -398,8 +408,8 @@ impl BrokerState {
         }
     }
 
-    /// Call this when the group may find messages that it could not pop before. `topic` may be the
-    /// queue of a lite topic.
+    /// Wakes the group's suspended pops. Call this when the group may find messages that it could
+    /// not pop before. `topic` may be the queue of a lite topic.
     pub fn wake_consumers(&self, topic: &str, group: &str) {
         match protocol::lite::parse_queue_name(topic) {
             Some((parent, name)) => {
@@ -410,7 +420,8 @@ impl BrokerState {
         }
     }
 
-    /// Lets one client of a group, or all, look at each of its lite topics again.
+    /// Makes `client`, or else every client of the group, check each of its lite topics for
+    /// messages again.
     pub fn dispatch_lite(&self, parent: &str, group: &str, client: Option<&str>) {
         self.lite_subscriptions.mark_all_ready(
             |key| {
@@ -427,8 +438,8 @@ impl BrokerState {
         self.node.registrar.is_up_to_date() && !self.state_log.has_unlogged_metadata()
     }
 
-    /// Waits for the same, and returns where the records of the changes end. If a name server does
-    /// not answer, the wait is short.
+    /// Waits until [`Self::is_metadata_published`] holds, and returns the log position at which the
+    /// records of the changes end. An unresponsive name server delays this only briefly.
     ///
     /// # Errors
     ///
@@ -440,17 +451,20 @@ impl BrokerState {
         let state = Arc::clone(self);
         let (sender, receiver) = oneshot::channel();
         match level {
-            // Sends and heartbeats must not queue behind administrative requests.
+            // The pool is bypassed, because sends and heartbeats must not wait for administrative
+            // requests.
             MetadataAckLevel::Appended => drop(runtime::task::spawn_blocking(move || {
                 let _ = sender.send(state.state_log.flush_metadata().map_err(Into::into));
             })),
             MetadataAckLevel::Durable(before) => {
-                // If the pool refuses, the sender is dropped.
+                // If the pool rejects the task, the sender is dropped, which results in
+                // `Unconfirmed`.
                 let _ = self.pools.admin_requests.run(move || {
                     let _ = sender.send(state.wait_metadata_durable(before));
                 });
             }
         }
+
         let end = receiver
             .await
             .unwrap_or(Err(DurabilityWaitError::Unconfirmed));
@@ -463,7 +477,7 @@ impl BrokerState {
     ///
     /// # Errors
     ///
-    /// If this broker is not the master, or its log has no room. The topic stays then.
+    /// If this broker is not the master, or its log has no room. The topic is not deleted then.
     pub fn delete_topic(&self, topic: &str) -> Result<(), PutError> {
         self.state_log.delete_topic(topic, || {
             self.lite_subscriptions
@@ -473,15 +487,18 @@ impl BrokerState {
                 parent == Some(topic) || id.topic_kind.topic(group, popped) == topic
             });
         })?;
-        // Apache's broker would skip messages of a new topic with the old offsets.
+
+        // Apache's broker would apply the old offsets in the file to a new topic of this name, and
+        // skip messages.
         self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_topic(topic);
         Ok(())
     }
 
-    /// The same for a consumer group. Its offsets are deleted only if `offsets` is set.
-    pub fn delete_group(&self, group: &str, offsets: bool) -> Result<(), PutError> {
-        self.state_log.delete_group(group, offsets)?;
+    /// Deletes a consumer group with its lite subscriptions and statistics, and with its offsets if
+    /// `deletes_offsets` is set. Call it in [`Self::change_state`]. Blocks.
+    pub fn delete_group(&self, group: &str, deletes_offsets: bool) -> Result<(), PutError> {
+        self.state_log.delete_group(group, deletes_offsets)?;
         self.lite_subscriptions
             .remove_clients(|key, _| key.group == group);
         self.metadata.offsets.persist(&self.metadata.config_writer);
@@ -490,29 +507,33 @@ impl BrokerState {
     }
 
     /// Runs an administrative change of offsets, request modes or deletions, and waits until its
-    /// record is as safe as a send. A synchronous master without a slave does not wait for one,
-    /// because consumption goes on without it. Blocks.
+    /// record is as durable as an acknowledged message. A synchronous master without a slave does
+    /// not wait for one, because consumption continues without a slave. Blocks.
     pub fn change_state<T, E: From<DurabilityWaitError>>(
         &self,
         change: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
-        let before = self.log_end();
+        let log_end_before = self.log_end();
         if !self.node.is_master() {
             return Err(DurabilityWaitError::NotMaster.into());
         }
+
         let result = change();
-        // The role may have ended while the change waited.
+        // This broker may have lost the master role while the change was waiting.
         self.state_log.discard_unlogged();
-        let result = result?;
+        let value = result?;
+
         self.state_log.flush().map_err(DurabilityWaitError::from)?;
         let end = self.store.appended_offset();
-        // This comes first: a deleted topic stays blocked until the sync, also if no slave answers.
-        self.wait_metadata_durable(before)?;
-        self.wait_durable(end, before.ack_epoch)?;
-        Ok(result)
+
+        // The metadata comes first, because a deleted topic stays blocked until its record is
+        // flushed, and that has to happen even if no slave responds.
+        self.wait_metadata_durable(log_end_before)?;
+        self.wait_durable(end, log_end_before.ack_epoch)?;
+        Ok(value)
     }
 
-    /// Call this before a change, for [`MetadataAckLevel::Durable`].
+    /// The current end of the log. Call this before a change, for [`MetadataAckLevel::Durable`].
     pub fn log_end(&self) -> CommitLogEndSnapshot {
         CommitLogEndSnapshot {
             ack_epoch: self.pending_send_acks.epoch(),
@@ -520,29 +541,41 @@ impl BrokerState {
         }
     }
 
-    /// These records are also synced with `ASYNC_FLUSH`, as Apache's broker syncs its files.
+    /// Appends the pending changes of topics, groups and users, and waits until they are durable.
+    /// Returns where their records end.
+    ///
+    /// These records are flushed even with `ASYNC_FLUSH`, because Apache's broker also syncs its
+    /// metadata files.
     fn wait_metadata_durable(
         &self,
-        before: CommitLogEndSnapshot,
+        log_end_before: CommitLogEndSnapshot,
     ) -> Result<u64, DurabilityWaitError> {
         let end = self.state_log.flush_metadata()?;
         if !self.store.wait_flushed(end, INNER_PUT_TIMEOUT) {
             return Err(DurabilityWaitError::Unconfirmed);
         }
+
         if !self.node.elects_master() {
-            return self.wait_durable(end, before.ack_epoch).map(|_| end);
+            return self
+                .wait_durable(end, log_end_before.ack_epoch)
+                .map(|_| end);
         }
-        // A replaced master may find nothing to change in its old tables. Only a record that is
-        // confirmed after the request has arrived shows that they are current (Raft paper, section 8).
-        if self.store.appended_offset() == before.phy_offset {
+
+        // A deposed master may find nothing to change in its stale tables. Only a record that is
+        // confirmed after the request has arrived proves that the tables are current (Raft paper,
+        // section 8).
+        if self.store.appended_offset() == log_end_before.phy_offset {
             self.state_log.append_no_op()?;
         }
-        self.wait_durable(end.max(before.phy_offset + 1), before.ack_epoch)
-            .map(|_| end)
+        self.wait_durable(
+            end.max(log_end_before.phy_offset + 1),
+            log_end_before.ack_epoch,
+        )
+        .map(|_| end)
     }
 
-    /// How durable a record that ends here must be before its response, and the response code.
-    /// `no_wait` is the message property `WAIT=false`.
+    /// Returns how durable a record that ends at `end` must be before the broker responds, and the
+    /// response code. `no_wait` is the message property `WAIT=false`.
     #[inline]
     pub fn ack_level(&self, config: &BrokerConfig, no_wait: bool, end: u64) -> (SendAckLevel, i32) {
         if self.node.settings.dledger.is_some() {
@@ -550,23 +583,27 @@ impl BrokerState {
             // promises.
             return (SendAckLevel::Confirmed, response_code::SUCCESS);
         }
-        let flushed = config.flush_disk_type == FlushDiskType::SyncFlush && !no_wait;
-        let local = if flushed {
+
+        let must_flush = config.flush_disk_type == FlushDiskType::SyncFlush && !no_wait;
+        let local_level = if must_flush {
             SendAckLevel::Flushed
         } else {
             SendAckLevel::Confirmed
         };
-        // In controller mode, `Confirmed` means that every member that could be elected has it.
+
+        // In controller mode, `Confirmed` means that every electable member has the record.
         if config.broker_role != BrokerRole::SyncMaster || no_wait || config.enable_controller_mode
         {
-            return (local, response_code::SUCCESS);
+            return (local_level, response_code::SUCCESS);
         }
+
         // As in upstream 4.9 (`HAService`): if no slave is close enough, the message is stored
         // without waiting, and the response says so.
         if !self.replicas.may_wait(config, end) {
-            return (local, response_code::SLAVE_NOT_AVAILABLE);
+            return (local_level, response_code::SLAVE_NOT_AVAILABLE);
         }
-        let level = if flushed {
+
+        let level = if must_flush {
             SendAckLevel::FlushedReplicated
         } else {
             SendAckLevel::Replicated
@@ -574,8 +611,10 @@ impl BrokerState {
         (level, response_code::SUCCESS)
     }
 
-    /// [`Self::ack_level`] for a producer's message or decision. `is_referenced`: a later request
-    /// may depend on the record, so it must be visible by then.
+    /// Like [`Self::ack_level`], for a producer's message or transaction decision.
+    ///
+    /// Set `is_referenced` if a later request may depend on the record, which must then be visible
+    /// when the broker responds.
     #[inline]
     pub fn send_ack_level(
         &self,
@@ -593,41 +632,51 @@ impl BrokerState {
         }
     }
 
-    /// Blocks until the log up to `end` is as safe as an acknowledged send. Returns the response
-    /// code of such a send: success, or SLAVE_NOT_AVAILABLE. `epoch` is
+    /// Blocks until the log up to `end` is as durable as an acknowledged message. Returns the
+    /// response code that a send would get: success, or SLAVE_NOT_AVAILABLE. `epoch` is
     /// [`PendingSendAckTable::epoch`] from before the append.
     pub fn wait_durable(&self, end: u64, epoch: u64) -> Result<i32, DurabilityWaitError> {
         let (level, code) = self.ack_level(&self.node.config(), false, end);
         self.store.drive();
-        let is_safe = self.wait_for_log(epoch, REPLICATION_POLL_INTERVAL, || {
+        let is_durable = self.wait_for_log(epoch, REPLICATION_POLL_INTERVAL, || {
             self.reached(level) >= end
         });
-        is_safe
+        is_durable
             .then_some(code)
             .ok_or(DurabilityWaitError::Unconfirmed)
     }
 
-    /// Changes the configuration in memory.
+    /// Changes the configuration in memory, and passes the new values to the components that use
+    /// them.
     pub fn update_config(&self, change: impl FnOnce(&mut BrokerConfig)) {
         let addresses = || (self.node.address(), self.node.ha_address());
-        let registered = addresses();
-        let (before, after) = self.node.change_config(change);
-        if after.namesrv_addr != before.namesrv_addr || addresses() != registered {
-            self.routes.set_name_servers(&after.namesrv_addr);
+        let old_addresses = addresses();
+        let (old_config, new_config) = self.node.change_config(change);
+
+        if new_config.namesrv_addr != old_config.namesrv_addr || addresses() != old_addresses {
+            self.routes.set_name_servers(&new_config.namesrv_addr);
             self.node.registrar.register_all();
         }
+
         self.store
-            .reconfigure(&store_config(&self.node.settings, &after));
-        if after.broker_permission != before.broker_permission {
+            .reconfigure(&store_config(&self.node.settings, &new_config));
+
+        if new_config.broker_permission != old_config.broker_permission {
             self.node.stats.reset_idle_time();
             self.metadata.topics.touch();
         }
-        // `brokerPermission` and `lostBrokerGroups` count for it.
+
+        // The placement of topics depends on `brokerPermission` and `lostBrokerGroups`.
         self.metadata.topics.announce_placement();
-        self.metadata.topics.update_auto_create_template(&after);
-        if (&after.region_id, after.trace_on) != (&before.region_id, before.trace_on) {
+        self.metadata
+            .topics
+            .update_auto_create_template(&new_config);
+
+        if (&new_config.region_id, new_config.trace_on)
+            != (&old_config.region_id, old_config.trace_on)
+        {
             let host = self.node.store_host();
-            let writer = SendResponseEncoder::new(host, &after.region_id, after.trace_on);
+            let writer = SendResponseEncoder::new(host, &new_config.region_id, new_config.trace_on);
             self.pending_send_acks.set_writer(writer);
         }
     }
@@ -642,11 +691,11 @@ impl BrokerState {
     ) -> Result<Option<bool>, store::ReadError> {
         let units = self.store.query_consume_queue(topic, queue_id, offset, 1);
         Ok(units?.first().map(|(position, ..)| {
-            let behind = self
+            let distance_from_end = self
                 .store
                 .written_offset()
                 .saturating_sub(position.unsigned_abs());
-            behind <= self.node.in_memory_bytes()
+            distance_from_end <= self.node.in_memory_bytes()
         }))
     }
 
@@ -666,7 +715,8 @@ impl BrokerState {
         Ok(())
     }
 
-    /// Whether this is a master that hears neither the controller nor its slaves.
+    /// Whether this broker is a master that has lost contact with both the controller and its
+    /// slaves.
     pub fn is_isolated(&self) -> bool {
         let election = self.controller_mode_state.get();
         election.is_some_and(|e| e.replica().is_isolated(self.node.clock.monotonic()))
@@ -682,16 +732,17 @@ impl BrokerState {
         }
     }
 
-    /// How many messages of each topic wait for a time of their own, as in the response to 61 and
-    /// in `config/timermetrics`.
+    /// The number of pending timer messages of each topic, in the format of the response to
+    /// GET_TIMER_METRICS (61) and of `config/timermetrics`.
     pub fn timer_metrics(&self) -> Option<String> {
         let table = self.metadata.topics.table();
         self.timers
             .encode_metrics(table.iter().map(|topic| topic.name()))
     }
 
-    /// The response to a request that only a master serves. A configured slave answers like
-    /// upstream's; in a dledger group the response says that this member is not the leader.
+    /// The reason with which this broker rejects a request that only a master serves. A slave with
+    /// a fixed role responds like upstream's. If the master is elected, the response says that this
+    /// member is not the leader.
     pub fn not_master(&self) -> MasterUnavailableReason {
         match self.node.role.role() {
             ReplicaRole::Slave if !self.node.elects_master() => MasterUnavailableReason::FixedSlave,
@@ -711,14 +762,17 @@ impl BrokerState {
         )
     }
 
-    /// Called when a master's log may lose messages that are not committed. Answers their sends
-    /// with "outcome unknown". The log is known to be committed up to `committed`, or else up to
-    /// the store's confirm offset, which follows later while another thread is writing.
+    /// Called when a master's log may lose its uncommitted messages. Responds to their send
+    /// requests with "outcome unknown", and discards the state that may depend on them.
+    ///
+    /// The log is known to be committed up to `committed` or the store's confirm offset, whichever
+    /// is higher. The confirm offset can lag while another thread is writing.
     pub fn mark_unknown_behind(&self, committed: u64) {
         let mut marks = self.store.watermarks();
         marks.confirm = marks.confirm.max(committed);
         let replicated = self.replicas.replicated_position();
         self.pending_send_acks.begin_epoch(marks, replicated);
+
         self.state_log.end_writing();
         self.schedule.roll_back();
         self.half_messages.invalidate();
@@ -727,8 +781,8 @@ impl BrokerState {
         self.write_waiters.wake();
     }
 
-    /// Topics whose queues are here but whose settings are not, because `topics.json` was lost or
-    /// came from elsewhere.
+    /// Topics that have queues in the store but no settings, because `topics.json` was lost or
+    /// copied from another broker.
     pub fn topics_without_settings(&self) -> Vec<String> {
         let table = self.metadata.topics.table();
         self.store.topics_except(|topic| {
@@ -746,11 +800,14 @@ impl BrokerState {
         })
     }
 
-    /// The same for any condition. It is checked when a watermark moves, and every `interval`.
+    /// Blocks until `is_reached` returns true, which is checked whenever a watermark moves and
+    /// every `interval`. Returns false on timeout, if the store has failed, or if the outcome has
+    /// become unknown since `epoch`.
     fn wait_for_log(&self, epoch: u64, interval: Duration, is_reached: impl Fn() -> bool) -> bool {
         if is_reached() {
             return epoch == self.pending_send_acks.epoch();
         }
+
         let is_done = || {
             is_reached()
                 || self.store.poisoned().is_some()
@@ -761,6 +818,7 @@ impl BrokerState {
             self.write_waiters
                 .waiter_count
                 .fetch_add(1, Ordering::SeqCst);
+
             let mut guard = self.write_waiters.lock.lock();
             while !is_done() && runtime::time::now() < deadline {
                 let until = deadline.min(runtime::time::now() + interval);
@@ -769,17 +827,19 @@ impl BrokerState {
                     .wait_until(&mut guard, until);
             }
             drop(guard);
+
             self.write_waiters
                 .waiter_count
                 .fetch_sub(1, Ordering::SeqCst);
         });
+
         is_reached() && epoch == self.pending_send_acks.epoch()
     }
 
-    /// Called when a watermark has moved. Sends the responses that were waiting for it, on this
-    /// thread or, with `elsewhere`, on another one.
-    pub fn watermark_moved(self: &Arc<Self>, marks: &CommitLogWatermarks, elsewhere: bool) {
-        if elsewhere {
+    /// Called when a watermark has moved. Sends the responses that were waiting for it: from a
+    /// spawned task if `should_spawn` is set, and otherwise on this thread.
+    pub fn watermark_moved(self: &Arc<Self>, marks: &CommitLogWatermarks, should_spawn: bool) {
+        if should_spawn {
             let state = Arc::clone(self);
             self.pools.admin_requests.runtime.spawn(async move {
                 let marks = state.store.watermarks();
@@ -791,11 +851,13 @@ impl BrokerState {
             self.pending_send_acks
                 .release(marks, self.replicas.replicated_position());
         }
+
         if marks.has_store_failed {
             let reason = self.store.poisoned();
             self.pending_send_acks
                 .fail_all(reason.as_deref().unwrap_or("the store failed"));
         }
+
         if self.write_waiters.waiter_count.load(Ordering::SeqCst) > 0 {
             self.write_waiters.wake();
         }

@@ -2,10 +2,10 @@
 //! message.
 //!
 //! A transaction starts with a half message in the half queue. Op messages in another queue say
-//! which half messages are finished. When a broker becomes master, it reads this table from the two
+//! which half messages are finished. When a broker becomes master, it loads this table from the two
 //! queues ([`HalfMessageTableLoader`]), and updates it from then on. The table quickly answers
 //! whether a half message is finished, and which ones are open. For old half messages, only the op
-//! queue can tell ([`FinishHalfMessageOutcome::Forgotten`]).
+//! queue has the answer ([`FinishHalfMessageOutcome::Forgotten`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -18,14 +18,18 @@ use crate::service::ServiceWakeupSignal;
 
 /// The table has the states of this many half messages before the first open one.
 const REMEMBERED: i64 = 1 << 20;
-/// It answers for this many of them. The others may be the originals of these.
+/// The table is authoritative for this many half messages before the first open one. It keeps the
+/// older part of [`REMEMBERED`] only because the originals of copies may lie there.
 const COMPLETE: i64 = REMEMBERED / 2;
-/// An original that is further behind when it is finished may leave the table before its copies.
+/// An original that is finished more than this many messages before the end of the half queue may
+/// leave the table before its copies do.
 const DISTANT: i64 = REMEMBERED / 4;
-/// Largest number of marks ([`HalfMessageTableInner::half_op_checkpoints`]). If there are more, the
-/// committed offset of the op queue moves later; nothing else changes.
-const MAX_MARKS: usize = 1_024;
+/// Maximum number of [`HalfMessageTableInner::half_op_checkpoints`]. Exceeding it only delays the
+/// committed offset of the op queue.
+const MAX_CHECKPOINTS: usize = 1_024;
 const STATES_PER_WORD: i64 = 32;
+/// A mask with the lower bit of each two-bit state in a word.
+const LOW_BITS: u64 = u64::MAX / 3;
 
 /// The state of a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,8 +53,8 @@ struct HalfMessageStateBitmap {
     words: VecDeque<u64>,
     /// From this offset on, the table knows every decision about a message and its original.
     all_decisions_known_from_offset: i64,
-    /// Finished messages that were [`DISTANT`] and may have copies, with `half_queue_end` at that
-    /// time.
+    /// Finished messages that were [`DISTANT`] and may have copies. Each offset maps to the value
+    /// of [`Self::half_queue_max_offset`] at the time at which the message was finished.
     old_finished_half_offsets: BTreeMap<i64, i64>,
 }
 
@@ -65,12 +69,14 @@ impl HalfMessageStateBitmap {
         }
     }
 
+    /// The index of the word that holds the state of this offset, and the shift within that word.
+    /// Returns `None` for an offset before the table.
     fn place(&self, offset: i64) -> Option<(usize, u32)> {
-        let at = offset
+        let index = offset
             .checked_sub(self.first_offset)
-            .filter(|at| *at >= 0)?;
-        let shift = u32::try_from(at % STATES_PER_WORD * 2).ok()?;
-        Some((usize::try_from(at / STATES_PER_WORD).ok()?, shift))
+            .filter(|index| *index >= 0)?;
+        let shift = u32::try_from(index % STATES_PER_WORD * 2).ok()?;
+        Some((usize::try_from(index / STATES_PER_WORD).ok()?, shift))
     }
 
     fn get(&self, offset: i64) -> HalfMessageState {
@@ -89,41 +95,48 @@ impl HalfMessageStateBitmap {
     fn set(&mut self, offset: i64, half_state: HalfMessageState) {
         if half_state != HalfMessageState::Finished {
             self.old_finished_half_offsets.remove(&offset);
-        } else if self.half_queue_max_offset - offset > DISTANT
-            && (offset < self.all_decisions_known_from_offset
-                || self.get(offset) == HalfMessageState::Moved)
-        {
+        } else if self.half_queue_max_offset - offset > DISTANT && self.may_have_copies(offset) {
             self.old_finished_half_offsets
                 .insert(offset, self.half_queue_max_offset);
         }
-        let Some((word, shift)) = self
-            .place(offset)
-            .filter(|_| offset < self.half_queue_max_offset)
-        else {
+
+        if offset >= self.half_queue_max_offset {
+            return;
+        }
+        let Some((word, shift)) = self.place(offset) else {
             return;
         };
+
         if word >= self.words.len() {
             self.words.resize(word + 1, 0);
         }
         self.words[word] = self.words[word] & !(3 << shift) | (half_state as u64) << shift;
     }
 
+    /// Whether the message has been moved, or is too old to rule that out.
+    #[inline]
+    fn may_have_copies(&self, offset: i64) -> bool {
+        offset < self.all_decisions_known_from_offset || self.get(offset) == HalfMessageState::Moved
+    }
+
     /// The first open message in `from..end`.
     fn next_open(&self, mut from: i64, end: i64) -> Option<i64> {
-        const LOW: u64 = u64::MAX / 3;
         while from < end {
-            let Some((word, shift)) = self.place(from) else {
+            let Some((word_index, shift)) = self.place(from) else {
                 return Some(from);
             };
-            let Some(word) = self.words.get(word) else {
+            let Some(word) = self.words.get(word_index) else {
                 return Some(from);
             };
-            let open = !(word | word >> 1) & LOW & (u64::MAX << shift);
-            let begin = from - i64::from(shift / 2);
-            if open != 0 {
-                return Some(begin + i64::from(open.trailing_zeros() / 2)).filter(|o| *o < end);
+
+            // A message is open if both of its bits are 0.
+            let open_bits = !(word | word >> 1) & LOW_BITS & (u64::MAX << shift);
+            let word_start = from - i64::from(shift / 2);
+            if open_bits != 0 {
+                let offset = word_start + i64::from(open_bits.trailing_zeros() / 2);
+                return (offset < end).then_some(offset);
             }
-            from = begin + STATES_PER_WORD;
+            from = word_start + STATES_PER_WORD;
         }
         None
     }
@@ -145,9 +158,11 @@ pub struct HalfMessageTableLoader {
 }
 
 impl HalfMessageTableLoader {
-    /// `begin` contains the committed offsets. All half messages below them are finished or given
-    /// up. `end` is the end of the half queue. All op messages that lie behind the half message at
-    /// `begin` in the log must be added.
+    /// Starts loading at the committed offsets `begin`. All half messages below them are finished
+    /// or abandoned. `end` is the end of the half queue.
+    ///
+    /// The caller must add every op message that lies after the half message `begin.half` in the
+    /// log.
     pub fn new(begin: HalfAndOpConsumerOffsets, end: i64) -> Self {
         Self {
             start_offsets: begin,
@@ -157,15 +172,16 @@ impl HalfMessageTableLoader {
 
     /// Adds the content of an op message. Call this in the order of the op queue.
     pub fn op(&mut self, offset: i64, half_state: HalfMessageState) {
-        // A commit that meets a check may be appended before the copy that the check makes.
+        // A commit that races with a transaction check may be appended before the copy that the
+        // check makes.
         if self.half_states.get(offset) != HalfMessageState::Finished {
             self.half_states.set(offset, half_state);
         }
     }
 
-    /// Finishes the open messages of this range, because a slave has sent them to another master.
-    /// So a late commit here does not deliver them a second time. Call this after all op messages.
-    /// Returns their offsets.
+    /// Finishes the open messages in this range, which a slave has sent to another master, so that
+    /// a late commit here does not deliver them a second time. Call this after all op messages.
+    /// Returns the offsets of the messages that it has finished.
     pub fn finish_escaped(&mut self, range: Range<i64>) -> Vec<i64> {
         let end = range.end.min(self.half_states.half_queue_max_offset);
         let mut next = range.start.max(self.half_states.first_offset);
@@ -184,7 +200,7 @@ impl HalfMessageTableLoader {
 pub struct HalfMessageAndOriginalOffsets {
     /// Offset of this message in the half queue.
     pub queue_offset: i64,
-    /// If this is a copy, the offset of the original message, otherwise its own.
+    /// The offset of the original message if this is a copy, and otherwise equal to `queue_offset`.
     pub original_queue_offset: i64,
 }
 
@@ -204,7 +220,8 @@ pub enum FinishHalfMessageOutcome {
     Now(HalfMessageStateUndoRecord),
 }
 
-/// The states before the call.
+/// The states of a half message and its original before [`HalfMessageTable::finish`], which
+/// [`HalfMessageTable::undo_finish`] restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HalfMessageStateUndoRecord {
     half: HalfMessageAndOriginalOffsets,
@@ -231,17 +248,17 @@ pub struct HalfAndOpConsumerOffsets {
 #[derive(Debug, Default)]
 struct HalfMessageTableInner {
     is_loaded: bool,
-    /// Incremented each time the table is cleared. Table contents that were read for an earlier
-    /// value are ignored.
+    /// Incremented each time the table is cleared. Contents that were loaded for an earlier
+    /// generation are discarded.
     generation: u64,
     /// The first half message that may be open.
     first_unresolved_offset: i64,
     half_states: HalfMessageStateBitmap,
     /// The value of `first_unresolved_offset` at the last call of [`HalfMessageTable::advance`].
     previous_unresolved_offset: i64,
-    /// The next offset to commit, and a position in the log. The offset may be committed once the
-    /// log is safe up to this position, because the op messages for all half messages below the
-    /// offset are before it.
+    /// The next half queue offset to commit, and a position in the log. The op messages for all
+    /// half messages below the offset lie before that position, so the offset may be committed once
+    /// the log is durable up to there.
     pending_offset_commit: Option<(i64, u64)>,
     /// Pairs of offsets `(half, op)`: all op messages below `op` refer to half messages below
     /// `half`.
@@ -269,6 +286,7 @@ impl HalfMessageTableInner {
         if half.queue_offset.max(half.original_queue_offset) >= end {
             return FinishHalfMessageOutcome::NoSuchMessage;
         }
+
         self.half_states.half_queue_max_offset = self.half_states.half_queue_max_offset.max(end);
         let undo = HalfMessageStateUndoRecord {
             half,
@@ -280,6 +298,7 @@ impl HalfMessageTableInner {
         {
             return FinishHalfMessageOutcome::Already;
         }
+
         self.half_states
             .set(half.queue_offset, HalfMessageState::Finished);
         self.half_states
@@ -287,8 +306,8 @@ impl HalfMessageTableInner {
         FinishHalfMessageOutcome::Now(undo)
     }
 
-    /// Restores an earlier fate. A message that is open again must not lie below the offsets that
-    /// are committed next.
+    /// Restores the earlier state of a message. If that reopens the message, the offsets that are
+    /// committed next are lowered so that they do not pass it.
     fn restore_state(&mut self, offset: i64, half_state: HalfMessageState) {
         self.half_states.set(offset, half_state);
         if half_state == HalfMessageState::Open
@@ -302,13 +321,15 @@ impl HalfMessageTableInner {
         }
     }
 
-    /// Moves `first_unresolved_offset` to the first open message.
+    /// Advances [`Self::first_unresolved_offset`] to the first open message, and drops the states
+    /// that are no longer needed.
     fn move_begin(&mut self, end: i64) {
         let end = end.max(self.first_unresolved_offset);
         self.first_unresolved_offset = self
             .half_states
             .next_open(self.first_unresolved_offset, end)
             .unwrap_or(end);
+
         self.half_states.all_decisions_known_from_offset = self
             .half_states
             .all_decisions_known_from_offset
@@ -325,14 +346,15 @@ pub struct HalfMessageTable {
     /// Notified when the table was read.
     loaded: Condvar,
     signal: Arc<ServiceWakeupSignal>,
-    /// Offsets at which a slave has sent the open messages to another master, while the master was
-    /// away. The slave keeps them until the master is back, the master until it has logged them.
+    /// Ranges of half queue offsets whose open messages a slave has sent to another master while
+    /// its own master was down. The slave keeps the ranges until its master is back, and the master
+    /// keeps them until it has logged them.
     escaped_half_offset_ranges: Mutex<Vec<Range<i64>>>,
 }
 
 impl HalfMessageTable {
-    /// Clears the table, because the log may change without it. It must then be read again. Returns
-    /// the value that [`Self::replace`] needs.
+    /// Clears the table, because the log may now change without the table being updated. The table
+    /// must then be loaded again. Returns the generation to pass to [`Self::replace`].
     pub fn invalidate(&self) -> u64 {
         let mut table = self.table.lock();
         *table = HalfMessageTableInner {
@@ -343,20 +365,21 @@ impl HalfMessageTable {
         table.generation
     }
 
-    /// Sets a table that was read from the queues. Returns false if the table was cleared since
-    /// `generation`.
-    pub fn replace(&self, reading: HalfMessageTableLoader, generation: u64) -> bool {
+    /// Installs a table that was loaded from the queues. Returns false if the table was cleared
+    /// since `generation`.
+    pub fn replace(&self, loader: HalfMessageTableLoader, generation: u64) -> bool {
         let mut table = self.table.lock();
         if table.generation != generation {
             return false;
         }
+
         *table = HalfMessageTableInner {
             is_loaded: true,
             generation,
-            first_unresolved_offset: reading.start_offsets.half,
-            previous_unresolved_offset: reading.start_offsets.half,
-            committed_offsets: reading.start_offsets,
-            half_states: reading.half_states,
+            first_unresolved_offset: loader.start_offsets.half,
+            previous_unresolved_offset: loader.start_offsets.half,
+            committed_offsets: loader.start_offsets,
+            half_states: loader.half_states,
             ..HalfMessageTableInner::default()
         };
         self.loaded.notify_all();
@@ -372,23 +395,24 @@ impl HalfMessageTable {
         }
     }
 
-    /// The ranges of [`Self::record_escaped`].
+    /// The ranges that were passed to [`Self::record_escaped`].
     pub fn escaped_offsets(&self) -> Vec<Range<i64>> {
         self.escaped_half_offset_ranges.lock().clone()
     }
 
-    /// Forgets them, because the master has taken them over.
+    /// Forgets the escaped ranges, because the master has taken them over.
     pub fn forget_escaped(&self) {
         self.escaped_half_offset_ranges.lock().clear();
     }
 
-    /// Asks that open messages before this position are copied to the end of the log.
+    /// Requests that the open messages before this log position be copied to the end of the log, so
+    /// that retention can delete the originals.
     pub fn request_release(&self, position: u64) {
         self.table.lock().expiring_below_phy_offset = Some(position);
         self.signal.wake();
     }
 
-    /// Takes the position of [`Self::request_release`].
+    /// Takes the position that was passed to [`Self::request_release`].
     pub fn take_release_request(&self) -> Option<u64> {
         self.table.lock().expiring_below_phy_offset.take()
     }
@@ -398,7 +422,7 @@ impl HalfMessageTable {
         self.table.lock().is_loaded
     }
 
-    /// Waits until the table has been read. Returns false if the time is over.
+    /// Waits until the table has been loaded. Returns false on timeout.
     pub fn wait_loaded(&self, timeout: Duration) -> bool {
         let mut table = self.table.lock();
         self.loaded
@@ -406,7 +430,7 @@ impl HalfMessageTable {
         table.is_loaded
     }
 
-    /// Woken when the table is cleared, or a release is requested.
+    /// The signal that is woken when the table is cleared, or a release is requested.
     pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
@@ -458,22 +482,25 @@ impl HalfMessageTable {
     pub fn mark_moved(&self, half: HalfMessageAndOriginalOffsets, end: i64) -> bool {
         let mut table = self.table.lock();
         table.half_states.half_queue_max_offset = table.half_states.half_queue_max_offset.max(end);
+
         let is_open =
             table.is_loaded && table.half_states.get(half.queue_offset) == HalfMessageState::Open;
-        if is_open
-            && table.half_states.get(half.original_queue_offset) == HalfMessageState::Finished
-        {
+        if !is_open {
+            return false;
+        }
+
+        // A copy is finished as soon as its original is.
+        if table.half_states.get(half.original_queue_offset) == HalfMessageState::Finished {
             table
                 .half_states
                 .set(half.queue_offset, HalfMessageState::Finished);
             return false;
         }
-        if is_open {
-            table
-                .half_states
-                .set(half.queue_offset, HalfMessageState::Moved);
-        }
-        is_open
+
+        table
+            .half_states
+            .set(half.queue_offset, HalfMessageState::Moved);
+        true
     }
 
     /// Undoes [`Self::mark_moved`], unless the producer has decided in between.
@@ -484,8 +511,8 @@ impl HalfMessageTable {
         }
     }
 
-    /// Up to `most` open half messages in `from..end`, in order.
-    pub fn open(&self, from: i64, end: i64, most: usize) -> Vec<i64> {
+    /// Up to `max_count` open half messages in `from..end`, in order.
+    pub fn open(&self, from: i64, end: i64, max_count: usize) -> Vec<i64> {
         let table = self.table.lock();
         if !table.is_loaded {
             return Vec::new();
@@ -493,7 +520,7 @@ impl HalfMessageTable {
         let from = from.max(table.first_unresolved_offset);
         let first = table.half_states.next_open(from, end);
         std::iter::successors(first, |last| table.half_states.next_open(last + 1, end))
-            .take(most)
+            .take(max_count)
             .collect()
     }
 
@@ -504,60 +531,73 @@ impl HalfMessageTable {
             return 0;
         }
         table.move_begin(end);
-        let mut open = u64::try_from(end - table.first_unresolved_offset).unwrap_or(0);
-        let Some((first, shift)) = table.half_states.place(table.first_unresolved_offset) else {
-            return open;
+
+        // Assume that all messages are open, and subtract those whose state is not 0.
+        let mut open_count = u64::try_from(end - table.first_unresolved_offset).unwrap_or(0);
+        let Some((first_word, shift)) = table.half_states.place(table.first_unresolved_offset)
+        else {
+            return open_count;
         };
         let mut mask = u64::MAX << shift;
-        for word in table.half_states.words.iter().skip(first) {
-            let done = (word | word >> 1) & (u64::MAX / 3) & mask;
-            open = open.saturating_sub(done.count_ones().into());
+        for word in table.half_states.words.iter().skip(first_word) {
+            let closed_bits = (word | word >> 1) & LOW_BITS & mask;
+            open_count = open_count.saturating_sub(closed_bits.count_ones().into());
             mask = u64::MAX;
         }
-        open
+        open_count
     }
 
     /// Returns new offsets to commit, if there are any.
     ///
-    /// The offsets stay behind the first open message: by at least two calls, and until the log is
-    /// safe up to the matching op messages. So a broker that continues from these offsets after a
-    /// power cut, and a slave that copied them, find the op message of each half message below
-    /// them.
+    /// The offsets lag behind the first open message: by at least two calls, and until the matching
+    /// op messages are durable. `durable_position` is the position up to which the log is durable. So a broker
+    /// that continues from these offsets after a power failure, or a slave that copied them, finds
+    /// the op message of each half message below them.
     pub fn advance(
         &self,
         ends: TransactionQueueMaxOffsets,
-        safe: u64,
+        durable_position: u64,
     ) -> Option<HalfAndOpConsumerOffsets> {
         let mut table = self.table.lock();
         if !table.is_loaded {
             return None;
         }
-        let safe_up_to = table.pending_offset_commit.take_if(|(_, log)| *log <= safe);
+
+        // Take the pending commit if its op messages are durable by now, and start the next one.
+        let durable_commit = table
+            .pending_offset_commit
+            .take_if(|(_, log)| *log <= durable_position);
         if table.pending_offset_commit.is_none() {
             table.pending_offset_commit = Some((table.previous_unresolved_offset, ends.commit_log));
         }
+
         table.move_begin(ends.half_queue);
         table.previous_unresolved_offset = table.first_unresolved_offset;
+
+        // Record a checkpoint, which later shows how far the op queue may be committed.
         if table.half_op_checkpoints.back() != Some(&(ends.half_queue, ends.op_queue)) {
-            if table.half_op_checkpoints.len() == MAX_MARKS {
+            if table.half_op_checkpoints.len() == MAX_CHECKPOINTS {
                 table.half_op_checkpoints.pop_back();
             }
             table
                 .half_op_checkpoints
                 .push_back((ends.half_queue, ends.op_queue));
         }
-        let (half, _) = safe_up_to?;
+
+        // Advance the op offset to the last checkpoint whose half messages are all committed.
+        let (half, _) = durable_commit?;
         let mut op = table.committed_offsets.op;
-        while let Some((_, passed)) = table
+        while let Some((_, checkpoint_op)) = table
             .half_op_checkpoints
-            .pop_front_if(|mark| mark.0 <= half)
+            .pop_front_if(|checkpoint| checkpoint.0 <= half)
         {
-            op = passed;
+            op = checkpoint_op;
         }
-        let next = HalfAndOpConsumerOffsets { half, op };
-        let changed = table.committed_offsets != next;
-        table.committed_offsets = next;
-        changed.then_some(next)
+
+        let offsets = HalfAndOpConsumerOffsets { half, op };
+        let has_changed = table.committed_offsets != offsets;
+        table.committed_offsets = offsets;
+        has_changed.then_some(offsets)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Counts the calls of a connection in the process's memory budget.
 //!
-//! A message that does not arrive in one piece gets memory for all of its length before more of it
-//! is read. A long response is counted until it is written. As on the remoting ports, a peer that
-//! holds memory for which others wait must make progress.
+//! A message that does not arrive in one piece reserves memory for its full length before the rest
+//! of it is read. A long response is counted until it is written. As on the remoting ports, a peer
+//! that holds memory which others are waiting for must make progress.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -19,10 +19,12 @@ use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Bytes that a client may send before they are read: for one call, and for all of a connection.
+/// The HTTP/2 flow-control window of one call: the bytes a client may send before they are read.
 pub(crate) const CALL_WINDOW: u32 = 128 << 10;
+/// The HTTP/2 flow-control window that all calls of a connection share.
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
-/// Calls that wait for memory must leave some of the connection's window to those that have it.
+/// Limit on the calls of a connection that wait for memory. They must leave part of the
+/// connection's window to the calls that already have their memory.
 const MAX_WAITING_CALLS: u32 = CONNECTION_WINDOW / CALL_WINDOW / 4 * 3;
 /// Interval in which the progress of a peer is checked.
 pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,19 +33,19 @@ const SLICE_BYTES: usize = 128 << 10;
 /// How long a response pauses while its pool is overdrawn.
 const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
 
-/// What the calls of one connection share.
+/// The memory accounting that all calls of one connection share.
 pub(crate) struct GrpcConnectionMemoryBudget {
     memory: MemoryBudget,
-    /// Limit for one message of a request.
+    /// Size limit for one request message.
     pub(crate) max_request_bytes: usize,
     waiting_call_permits: Semaphore,
-    /// The responses that hold memory, and some that have ended.
+    /// The responses that hold memory. Entries of finished responses are removed lazily.
     monitored_responses: Mutex<Vec<(Weak<ResponseSentBytesCounter>, SlowPeerDetector)>>,
     has_monitored_responses: AtomicBool,
     pub(crate) is_authenticated: AtomicBool,
 }
 
-/// Bytes of a response that were passed on since the last review.
+/// Counts the bytes of a response that were handed to HTTP/2 since the last progress review.
 type ResponseSentBytesCounter = AtomicUsize;
 
 impl GrpcConnectionMemoryBudget {
@@ -58,14 +60,16 @@ impl GrpcConnectionMemoryBudget {
         }
     }
 
-    /// Waits for memory for a message of a request. `None` if too many calls wait already.
+    /// Waits for memory for a request message. Returns `None` if too many calls are already
+    /// waiting.
     pub(crate) async fn reserve_request(&self, bytes: usize) -> Option<MemoryReservation> {
         let requests = &self.memory.requests;
         if let Some(memory) = requests.try_reserve(bytes) {
             return Some(memory);
         }
+
         let _permit = self.waiting_call_permits.try_acquire().ok()?;
-        // HTTP/2 keeps what the client sends meanwhile.
+        // HTTP/2 buffers what the client sends while the call waits.
         let _window = self
             .memory
             .pre_admission_requests
@@ -73,9 +77,9 @@ impl GrpcConnectionMemoryBudget {
         Some(requests.reserve(bytes).await)
     }
 
-    /// Counts a response if it may be long.
+    /// Wraps a response body, and counts it in the memory budget if it `may_be_long`.
     pub(crate) fn count<B>(&self, may_be_long: bool, body: B) -> MemoryAccountedResponseBody<B> {
-        let account = may_be_long.then(|| {
+        let memory_tracker = may_be_long.then(|| {
             let sent_bytes = Arc::default();
             let mut responses = self.monitored_responses.lock();
             if responses.len() == responses.capacity() {
@@ -83,6 +87,7 @@ impl GrpcConnectionMemoryBudget {
             }
             responses.push((Arc::downgrade(&sent_bytes), SlowPeerDetector::default()));
             self.has_monitored_responses.store(true, Relaxed);
+
             GrpcResponseMemoryTracker {
                 pool: self.memory.responses.clone(),
                 sent_bytes,
@@ -90,36 +95,40 @@ impl GrpcConnectionMemoryBudget {
                 backpressure_sleep: None,
             }
         });
+
         MemoryAccountedResponseBody {
             body,
-            memory_tracker: account,
+            memory_tracker,
         }
     }
 
-    /// Ready when the connection must be closed, because it does not take a response while others
-    /// need its memory. Poll it after the connection's calls, always with the same `review`.
+    /// Returns `Ready` when the connection must be closed, because its peer does not read a
+    /// response while others need that memory. Poll this after the connection's calls, always with
+    /// the same `review_timer`.
     pub(crate) fn poll_stalled(
         &self,
         cx: &mut Context<'_>,
-        review: &mut Option<Pin<Box<Sleep>>>,
+        review_timer: &mut Option<Pin<Box<Sleep>>>,
     ) -> Poll<()> {
         while self.has_monitored_responses.load(Relaxed) {
-            let due = review.get_or_insert_with(|| Box::pin(sleep(REVIEW_INTERVAL)));
-            ready!(due.as_mut().poll(cx));
-            *review = None;
+            let timer = review_timer.get_or_insert_with(|| Box::pin(sleep(REVIEW_INTERVAL)));
+            ready!(timer.as_mut().poll(cx));
+            *review_timer = None;
+
             let now = Instant::now();
             let mut is_stalled = false;
             let mut responses = self.monitored_responses.lock();
             responses.retain_mut(|(response, detector)| {
-                let Some(progress) = response.upgrade() else {
+                let Some(sent_bytes) = response.upgrade() else {
                     return false;
                 };
-                detector.transferred(progress.swap(0, Relaxed));
+                detector.transferred(sent_bytes.swap(0, Relaxed));
                 is_stalled |= detector.is_stalled(true, now);
                 true
             });
             self.has_monitored_responses
                 .store(!responses.is_empty(), Relaxed);
+
             if is_stalled && self.memory.responses.is_exhausted() {
                 self.memory.responses.count_eviction();
                 return Poll::Ready(());
@@ -138,12 +147,12 @@ pub(crate) struct MemoryAccountedResponseBody<B> {
 struct GrpcResponseMemoryTracker {
     pool: MemoryPool,
     sent_bytes: Arc<ResponseSentBytesCounter>,
-    /// What is left of the current chunk.
+    /// The part of the current chunk that has not been handed to HTTP/2 yet.
     chunk_remainder: Bytes,
     backpressure_sleep: Option<Pin<Box<Sleep>>>,
 }
 
-/// A chunk that keeps its response under review, also after the body has ended.
+/// A chunk that keeps its response monitored for stalls, even after the body has ended.
 struct StallMonitoredResponseChunk {
     bytes: Bytes,
     _sent_bytes: Arc<ResponseSentBytesCounter>,
@@ -165,52 +174,56 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for MemoryAccounted
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let Self {
             body,
-            memory_tracker: account,
+            memory_tracker: tracker,
         } = &mut *self;
-        let Some(account) = account else {
+        let Some(tracker) = tracker else {
             return Pin::new(body).poll_frame(cx);
         };
-        if account.chunk_remainder.is_empty() {
-            // The size of a chunk is known only when it exists, because messages are decompressed
-            // for it. So it cannot wait for its memory.
-            while account.pool.is_overdrawn() {
+
+        if tracker.chunk_remainder.is_empty() {
+            // A chunk cannot wait for its memory: its size is known only once it exists, because
+            // messages are decompressed for it. So pause while the pool is overdrawn.
+            while tracker.pool.is_overdrawn() {
                 // The peer is not to blame for this pause.
-                account
+                tracker
                     .sent_bytes
                     .store(memory::MIN_PROGRESS_BYTES, Relaxed);
-                let pause = account
+                let pause = tracker
                     .backpressure_sleep
                     .get_or_insert_with(|| Box::pin(sleep(OVERDRAFT_PAUSE)));
                 ready!(pause.as_mut().poll(cx));
-                account.backpressure_sleep = None;
+                tracker.backpressure_sleep = None;
             }
+
             let Some(Ok(frame)) = ready!(Pin::new(body).poll_frame(cx)) else {
                 return Poll::Ready(None);
             };
-            account.chunk_remainder = match frame.into_data() {
+            tracker.chunk_remainder = match frame.into_data() {
                 Ok(bytes) if bytes.len() <= SMALL_BYTES => bytes,
-                Ok(bytes) => account
+                Ok(bytes) => tracker
                     .pool
                     .charge(bytes.len())
                     .attach(StallMonitoredResponseChunk {
                         bytes,
-                        _sent_bytes: Arc::clone(&account.sent_bytes),
+                        _sent_bytes: Arc::clone(&tracker.sent_bytes),
                     }),
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             };
         }
-        let slice = if account.chunk_remainder.len() > SLICE_BYTES {
-            account.chunk_remainder.split_to(SLICE_BYTES)
+
+        let slice = if tracker.chunk_remainder.len() > SLICE_BYTES {
+            tracker.chunk_remainder.split_to(SLICE_BYTES)
         } else {
-            std::mem::take(&mut account.chunk_remainder)
+            std::mem::take(&mut tracker.chunk_remainder)
         };
-        account.sent_bytes.fetch_add(slice.len(), Relaxed);
+        tracker.sent_bytes.fetch_add(slice.len(), Relaxed);
         Poll::Ready(Some(Ok(Frame::data(slice))))
     }
 
     fn is_end_stream(&self) -> bool {
-        let has_rest = |account: &GrpcResponseMemoryTracker| !account.chunk_remainder.is_empty();
-        self.body.is_end_stream() && !self.memory_tracker.as_ref().is_some_and(has_rest)
+        let has_remainder =
+            |tracker: &GrpcResponseMemoryTracker| !tracker.chunk_remainder.is_empty();
+        self.body.is_end_stream() && !self.memory_tracker.as_ref().is_some_and(has_remainder)
     }
 }
 
@@ -226,7 +239,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// With 3 MiB for requests and for responses, and 1 MiB for calls that wait.
+    /// A budget with 3 MiB each for requests and responses, and 1 MiB for waiting calls.
     fn connection() -> GrpcConnectionMemoryBudget {
         GrpcConnectionMemoryBudget::new(MemoryBudget::new(8 * MIB), 0)
     }

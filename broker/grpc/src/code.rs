@@ -1,5 +1,5 @@
-//! Codes of [`Status`](crate::message::Status). Errors are in the response, and the gRPC status is
-//! OK.
+//! The codes of [`Status`](crate::message::Status). An error is reported in the response message,
+//! while the gRPC status of the call is OK.
 
 macro_rules! codes {
     ($($(#[$meta:meta])* $name:ident = $code:literal,)*) => { $($(#[$meta])* pub const $name: i32 = $code;)* };
@@ -34,7 +34,7 @@ codes! {
     CONSUMER_GROUP_NOT_FOUND = 40_403,
     MESSAGE_BODY_TOO_LARGE = 41_301,
     MESSAGE_BODY_EMPTY = 41_302,
-    /// The only code after which clients wait before they try again.
+    /// The only code that makes clients back off before they retry.
     TOO_MANY_REQUESTS = 42_900,
     LITE_TOPIC_QUOTA_EXCEEDED = 42_901,
     LITE_SUBSCRIPTION_QUOTA_EXCEEDED = 42_902,

@@ -1,5 +1,5 @@
-//! Reads random bytes as requests. The fuzzer in `tests/fuzz/` calls these functions without limit,
-//! the tests below a limited number of times.
+//! Parses random bytes as requests. The fuzzer in `tests/fuzz/` calls these functions indefinitely,
+//! and this module's tests call them a limited number of times.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -11,11 +11,13 @@ use crate::message::*;
 use crate::service::GrpcCallContext;
 use crate::wire;
 
-/// The first byte selects the method. The rest is the message, and also the value of the headers.
+/// Parses `bytes` as a request. The first byte selects the method. The rest is used both as the
+/// message and as the value of the headers.
 pub fn request(bytes: &[u8]) {
     let Some((method, bytes)) = bytes.split_first() else {
         return;
     };
+
     if let Ok(value) = HeaderValue::from_bytes(bytes) {
         let mut headers = HeaderMap::new();
         for name in ["x-mq-client-id", "authorization", "grpc-timeout"] {
@@ -29,6 +31,7 @@ pub fn request(bytes: &[u8]) {
             call.timeout(),
         );
     }
+
     match method % 13 {
         0 => message::<QueryRouteRequest>(bytes),
         1 => message::<QueryAssignmentRequest>(bytes),
@@ -46,7 +49,8 @@ pub fn request(bytes: &[u8]) {
     }
 }
 
-/// The body of a call has the same messages in one part and byte by byte, and none above the limit.
+/// Checks that a request body yields the same messages whether it arrives whole or byte by byte,
+/// and that no message exceeds the size limit.
 pub fn framing(bytes: &[u8]) {
     const LIMIT: usize = 64;
     let read = |part_bytes: usize| {
@@ -64,12 +68,12 @@ pub fn framing(bytes: &[u8]) {
     assert_eq!(read(usize::MAX), read(1));
 }
 
-/// A message that was read is written in a form that gives the same message.
+/// Checks that a message that can be decoded survives a round trip through its encoding.
 fn message<M: Message + Default>(bytes: &[u8]) {
-    if let Ok(read) = M::decode(bytes) {
-        let written = read.encode_to_vec();
-        let again = M::decode(&written[..]).map(|message| message.encode_to_vec());
-        assert_eq!(again.ok(), Some(written));
+    if let Ok(decoded) = M::decode(bytes) {
+        let encoded = decoded.encode_to_vec();
+        let reencoded = M::decode(&encoded[..]).map(|message| message.encode_to_vec());
+        assert_eq!(reencoded.ok(), Some(encoded));
     }
 }
 
@@ -77,8 +81,8 @@ fn message<M: Message + Default>(bytes: &[u8]) {
 mod tests {
     use proptest::prelude::*;
 
-    /// Fields as a client writes them: a number with its type, and a value that is short, or a
-    /// message with such fields.
+    /// Generates protobuf fields as a client writes them: a field number with its wire type,
+    /// followed by a short value or by a nested message of such fields.
     fn fields() -> impl Strategy<Value = Vec<u8>> {
         let number = (1..16u8, 0..128u8).prop_map(|(field, value)| vec![field << 3, value]);
         let text = (1..16u8, "[a-z0-9=/ ,]{0,12}");

@@ -1,8 +1,8 @@
 //! The gRPC interface of RocketMQ 5 (`apache.rocketmq.v2.MessagingService`): its messages
 //! ([`message`]), its codes ([`code`]), and a server for an implementation of [`MessagingService`].
 //!
-//! This crate knows no topics and no messages in a log, as `remoting` does not either. The broker
-//! implements the service with the rules that it also uses for remoting clients.
+//! Like `remoting`, this crate knows nothing about topics or stored messages. The broker implements
+//! the service with the same rules that it uses for remoting clients.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -1,9 +1,9 @@
-//! The messages of the interface. Their fields and numbers are those of the published definition,
-//! with the types of 2.1. Only fields that this server reads or writes are here; others are
-//! skipped, as the format allows.
+//! The protobuf messages of the interface. Their fields and field numbers follow the published
+//! definition, with the types of version 2.1. Only the fields that this server reads or writes are
+//! declared; the decoder skips the others, as protobuf allows.
 //!
-//! Fields of which a message has only one (`oneof`) are all optional here, which has the same form
-//! on the wire.
+//! The members of a `oneof` are declared as separate optional fields, which have the same wire
+//! format.
 
 use std::collections::BTreeMap;
 
@@ -581,7 +581,7 @@ pub struct SyncLiteSubscriptionResponse {
     pub status: Option<Status>,
 }
 
-/// Values of the enumerations.
+/// Declares a module of constants for each protobuf enum.
 macro_rules! values {
     ($($(#[$meta:meta])* $module:ident { $($name:ident = $value:literal),* $(,)? })*) => {
         $($(#[$meta])* pub mod $module { $(pub const $name: i32 = $value;)* })*
@@ -627,7 +627,7 @@ impl Duration {
 }
 
 impl Timestamp {
-    /// A time in ms since 1970.
+    /// Converts a time in ms since the Unix epoch.
     pub fn of_millis(millis: i64) -> Self {
         Self {
             seconds: millis.div_euclid(1_000),
@@ -635,7 +635,7 @@ impl Timestamp {
         }
     }
 
-    /// The time in ms since 1970.
+    /// Returns the time in ms since the Unix epoch.
     pub fn millis(&self) -> i64 {
         let nanos = i64::from(self.nanos) / 1_000_000;
         self.seconds.saturating_mul(1_000).saturating_add(nanos)
@@ -643,7 +643,7 @@ impl Timestamp {
 }
 
 impl Resource {
-    /// A topic or a group.
+    /// Creates the resource for a topic or a group, without a namespace.
     pub fn named(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -653,7 +653,7 @@ impl Resource {
 }
 
 impl Status {
-    /// A code with an explanation.
+    /// Creates a status from a code and an explanation.
     pub fn new(code: i32, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -661,7 +661,7 @@ impl Status {
         }
     }
 
-    /// Success.
+    /// Returns the status of a successful request.
     pub fn ok() -> Self {
         Self::new(crate::code::OK, "OK")
     }

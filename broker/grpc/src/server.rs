@@ -26,27 +26,28 @@ use crate::service::{GrpcAuthenticationError, GrpcCallContext, MessagingService}
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
-/// Limits for requests without messages. A receive has a filter, and the longest of the others is
-/// an acknowledgement of many messages.
+/// Size limit for a `ReceiveMessage` request, whose only long field is its filter.
 const MAX_RECEIVE_REQUEST_BYTES: usize = 256 << 10;
+/// Size limit for requests other than `SendMessage` and `ReceiveMessage`. The longest of them is an
+/// acknowledgement of many messages.
 const MAX_OTHER_REQUEST_BYTES: usize = 4 << 20;
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would
 /// not help.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// An idle connection is asked for a sign of life after this time, and must answer within the
-/// second.
+/// An idle connection is pinged after this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
+/// How long the peer has to respond to a keep-alive ping.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Limits of a server.
 #[derive(Clone, Debug)]
 pub struct GrpcServerLimits {
-    /// Open connections; a further one replaces the oldest without an authenticated call, or is
-    /// closed at once.
+    /// Limit on open connections. At the limit, a new connection replaces the oldest one that has
+    /// made no authenticated call, or is closed at once if there is none.
     pub max_connections: usize,
-    /// Requests of a connection at the same time; others wait.
+    /// Limit on the concurrent requests of one connection. Further requests wait.
     pub max_requests_per_connection: u32,
-    /// Bytes of a request.
+    /// Size limit for a request, in bytes.
     pub max_request_bytes: usize,
     /// How long requests may go on after a shutdown was requested.
     pub shutdown_grace_period: Duration,
@@ -56,8 +57,10 @@ pub struct GrpcServerLimits {
     pub event_loop: EventLoop,
 }
 
-/// Serves connections until `stop` is cancelled. `accept` may encrypt a new connection, or refuse
-/// it. It gets the peer's address, and returns that of the client.
+/// Serves connections until `stop` is cancelled.
+///
+/// `accept` may wrap a new connection in TLS, or reject it by returning `None`. It gets the peer's
+/// address, and returns the stream together with the client's address.
 pub async fn serve<S, A, F, IO>(
     listener: TcpListener,
     accept: A,
@@ -71,7 +74,8 @@ pub async fn serve<S, A, F, IO>(
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut connections = ConnectionTaskSet::for_clients(limits.max_connections);
-    let end = ShutdownSignal::default();
+    let shutdown = ShutdownSignal::default();
+
     loop {
         connections.let_replaced_close().await;
         let accepted = tokio::select! {
@@ -79,66 +83,74 @@ pub async fn serve<S, A, F, IO>(
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
-        match accepted {
-            Ok((stream, peer)) => {
-                let slot = match connections.make_room() {
-                    Ok(slot) => slot,
-                    Err(limit) => {
-                        tracing::warn!(%peer, "refused a gRPC connection: {limit}");
-                        continue;
-                    }
-                };
-
-                let _ = stream.set_nodelay(true);
-                let service = Arc::clone(&service);
-                let end = end.clone();
-                let accepted = accept(stream, peer);
-                let budget = Arc::new(GrpcConnectionMemoryBudget::new(
-                    limits.memory.clone(),
-                    limits.max_request_bytes,
-                ));
-                let known = Arc::downgrade(&budget);
-                let requests = limits.max_requests_per_connection;
-                let is_identified = move || {
-                    known
-                        .upgrade()
-                        .is_some_and(|known| known.is_authenticated.load(Ordering::Relaxed))
-                };
-                let task = async move {
-                    let _slot = slot;
-                    let accepted = tokio::select! {
-                        () = end.token.cancelled() => return,
-                        accepted = tokio::time::timeout(KEEP_ALIVE, accepted) => accepted,
-                    };
-                    if let Ok(Some((stream, client))) = accepted {
-                        connection(stream, client, requests, budget, service, end).await;
-                    }
-                };
-                connections.spawn(is_identified, limits.event_loop.run(task));
-            }
+        let (stream, peer) = match accepted {
+            Ok(socket) => socket,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a gRPC connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
             }
-        }
+        };
+
+        let slot = match connections.make_room() {
+            Ok(slot) => slot,
+            Err(limit) => {
+                tracing::warn!(%peer, "refused a gRPC connection: {limit}");
+                continue;
+            }
+        };
+
+        let _ = stream.set_nodelay(true);
+        let handshake = accept(stream, peer);
+        let budget = Arc::new(GrpcConnectionMemoryBudget::new(
+            limits.memory.clone(),
+            limits.max_request_bytes,
+        ));
+
+        // A connection that has made an authenticated call is never replaced by a new one.
+        let weak_budget = Arc::downgrade(&budget);
+        let is_identified = move || {
+            weak_budget
+                .upgrade()
+                .is_some_and(|budget| budget.is_authenticated.load(Ordering::Relaxed))
+        };
+
+        let service = Arc::clone(&service);
+        let shutdown = shutdown.clone();
+        let max_requests = limits.max_requests_per_connection;
+        let task = async move {
+            let _slot = slot;
+            let outcome = tokio::select! {
+                () = shutdown.token.cancelled() => return,
+                outcome = tokio::time::timeout(KEEP_ALIVE, handshake) => outcome,
+            };
+            if let Ok(Some((stream, client))) = outcome {
+                serve_connection(stream, client, max_requests, budget, service, shutdown).await;
+            }
+        };
+        connections.spawn(is_identified, limits.event_loop.run(task));
     }
+
+    // Stop accepting, and give the calls in flight the grace period to finish.
     drop(listener);
-    end.is_triggered.store(true, Ordering::Release);
-    end.token.cancel();
-    let all = async { while connections.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(limits.shutdown_grace_period, all).await;
+    shutdown.is_triggered.store(true, Ordering::Release);
+    shutdown.token.cancel();
+    let all_closed = async { while connections.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(limits.shutdown_grace_period, all_closed).await;
 }
 
-/// The end of all connections. Reading the flag is cheaper than asking the token, which a
-/// connection does only once before.
+/// Tells all connections to shut down.
+///
+/// Reading the flag is cheaper than polling the token. So a connection polls the token once to
+/// register its waker, and again only when the flag is set.
 #[derive(Clone, Default)]
 struct ShutdownSignal {
     is_triggered: Arc<AtomicBool>,
     token: CancellationToken,
 }
 
-/// Calls of one connection that have just begun. They run in the connection's own task: most of
-/// them wait only a moment, and a task for each would cost more than the call.
+/// Collects the newly started calls of one connection. They run in the connection's own task: most
+/// of them wait only briefly, and spawning a task for each would cost more than the call.
 #[derive(Clone, Default)]
 struct InlineGrpcCallExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
@@ -148,71 +160,82 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineGrpcCallExec
     }
 }
 
-async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+/// Serves one HTTP/2 connection and its calls, until it closes or stalls.
+async fn serve_connection<
+    S: MessagingService,
+    IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+>(
     stream: IO,
     peer: SocketAddr,
-    requests: u32,
+    max_requests: u32,
     budget: Arc<GrpcConnectionMemoryBudget>,
     service: Arc<S>,
-    end: ShutdownSignal,
+    shutdown: ShutdownSignal,
 ) {
     let shared_peer = Arc::new(peer);
     let shared_budget = Arc::clone(&budget);
-    let response = service_fn(move |request| {
+    let handler = service_fn(move |request| {
         let budget = Arc::clone(&shared_budget);
         let service = Arc::clone(&service);
         let peer = Arc::clone(&shared_peer);
         async move {
-            let response = handle_call(service, peer, &budget, request).await;
-            let response = response.unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
+            let response = handle_call(service, peer, &budget, request)
+                .await
+                .unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
             Ok::<_, Infallible>(response.map(|body| budget.count(body.may_be_long(), body)))
         }
     });
-    let begun = InlineGrpcCallExecutor::default();
-    let mut builder = http2::Builder::new(begun.clone());
+
+    let new_calls = InlineGrpcCallExecutor::default();
+    let mut builder = http2::Builder::new(new_calls.clone());
     builder
         .timer(TokioTimer::new())
         .auto_date_header(false)
-        .max_concurrent_streams(requests)
+        .max_concurrent_streams(max_requests)
         .initial_stream_window_size(CALL_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let connection = builder.serve_connection(TokioIo::new(stream), response);
+    let connection = builder.serve_connection(TokioIo::new(stream), handler);
     tokio::pin!(connection);
-    let stopped = end.token.cancelled();
+
+    let stopped = shutdown.token.cancelled();
     tokio::pin!(stopped);
-    let mut is_known = false;
+    let mut has_polled_token = false;
     let mut is_stopped = false;
     let mut calls = FuturesUnordered::new();
-    let mut review = None;
-    let ended = std::future::poll_fn(|cx| {
-        let asks = !is_known || end.is_triggered.load(Ordering::Acquire);
-        is_known = true;
-        if asks && !is_stopped && stopped.as_mut().poll(cx).is_ready() {
+    let mut review_timer = None;
+    let driver = std::future::poll_fn(|cx| {
+        let should_poll_token = !has_polled_token || shutdown.is_triggered.load(Ordering::Acquire);
+        has_polled_token = true;
+        if should_poll_token && !is_stopped && stopped.as_mut().poll(cx).is_ready() {
             is_stopped = true;
             connection.as_mut().graceful_shutdown();
         }
-        // The calls that waited come first, so that the connection finds their responses.
+
+        // Poll the waiting calls before the connection, so that it finds their responses.
         while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
-        let ended = connection.as_mut().poll(cx);
-        if ended.is_pending() && !begun.0.lock().is_empty() {
-            calls.extend(begun.0.lock().drain(..));
+        let connection_poll = connection.as_mut().poll(cx);
+
+        // Start the calls that the connection has just received.
+        if connection_poll.is_pending() && !new_calls.0.lock().is_empty() {
+            calls.extend(new_calls.0.lock().drain(..));
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         }
-        if ended.is_pending() && budget.poll_stalled(cx, &mut review).is_ready() {
+
+        if connection_poll.is_pending() && budget.poll_stalled(cx, &mut review_timer).is_ready() {
             tracing::debug!(%peer, "closed a gRPC connection that does not take its responses");
             return Poll::Ready(Ok(()));
         }
-        ended
+        connection_poll
     });
-    let ended = ended.await;
-    if let Err(error) = ended {
+
+    if let Err(error) = driver.await {
         tracing::debug!(%peer, %error, "a gRPC connection ended");
     }
 }
 
-/// Answers a call whose sender is not accepted.
+/// Responds to a call that has failed authentication, after the delay that the error asks for.
 async fn refuse(
     method: &str,
     mut messages: GrpcRequestStream,
@@ -229,6 +252,7 @@ async fn refuse(
         }
         return Err(GrpcError::invalid_argument(status.message));
     }
+
     messages.discard().await;
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
@@ -251,28 +275,32 @@ async fn handle_call<S: MessagingService>(
         "ReceiveMessage" => MAX_RECEIVE_REQUEST_BYTES,
         _ => MAX_OTHER_REQUEST_BYTES,
     };
-    // It keeps the memory of its message until the call ends.
+
+    // The stream holds the memory reservation of its message until the call ends.
     let mut messages = GrpcRequestStream::new(body, Arc::clone(budget), max_bytes);
-    let from = match service.authenticate(GrpcCallContext::new(head.headers, peer)) {
-        Ok(from) => from,
-        Err(refused) => return Box::pin(refuse(method, messages, refused)).await,
+
+    let caller = match service.authenticate(GrpcCallContext::new(head.headers, peer)) {
+        Ok(caller) => caller,
+        Err(rejection) => return Box::pin(refuse(method, messages, rejection)).await,
     };
     budget.is_authenticated.store(true, Ordering::Relaxed);
-    /// One row for each method with one response. All but the most frequent are boxed, because each
-    /// call allocates and moves the state of the largest.
+
+    /// Dispatches on the method. Takes one row for each method that has a single response. All
+    /// futures except that of `SendMessage`, the most frequent method, are boxed, because every
+    /// call allocates and moves as much state as the largest future has.
     macro_rules! serve {
         ($($name:literal $method:ident,)*) => {
             match method {
-                "SendMessage" => GrpcResponseBody::single(&service.send_message(from, messages.single().await?).await),
-                $($name => GrpcResponseBody::single(&Box::pin(service.$method(from, messages.single().await?)).await),)*
+                "SendMessage" => GrpcResponseBody::single(&service.send_message(caller, messages.single().await?).await),
+                $($name => GrpcResponseBody::single(&Box::pin(service.$method(caller, messages.single().await?)).await),)*
                 "ReceiveMessage" => {
                     let request = messages.single().await?;
-                    // A poll may wait for long, and must not keep others from sending meanwhile.
+                    // A long poll must not hold request memory that senders may need.
                     drop(messages);
-                    let received = Box::pin(service.receive_message(from, request)).await;
+                    let received = Box::pin(service.receive_message(caller, request)).await;
                     received.map_or_else(GrpcResponseBody::status, GrpcResponseBody::chunks)
                 }
-                "Telemetry" => GrpcResponseBody::commands(Box::pin(service.telemetry(from, messages)).await?),
+                "Telemetry" => GrpcResponseBody::commands(Box::pin(service.telemetry(caller, messages)).await?),
                 _ => return Err(GrpcError::unimplemented(format!("{path} is not served"))),
             }
         };

@@ -10,9 +10,9 @@ use crate::wire::{GrpcError, GrpcRequestStream, GrpcResponseChunkStream, Telemet
 
 static CLIENT_ID: HeaderName = HeaderName::from_static("x-mq-client-id");
 
-/// What a header takes besides its name and its value.
+/// The memory that a header takes in addition to its name and value.
 const HEADER_BYTES: usize = 128;
-/// The headers of stock clients take less than this.
+/// The headers of a call from a stock client take less memory than this.
 const USUAL_HEADERS_BYTES: usize = 4 * 1024;
 
 /// The headers of a call, and its connection. A header that is missing reads as empty.
@@ -33,14 +33,16 @@ impl GrpcCallContext {
         value.unwrap_or_default()
     }
 
-    /// By how many bytes its headers take more memory than those of a usual call.
+    /// Returns how many bytes more this call's headers take than those of a usual call.
     pub fn excess_bytes(&self) -> usize {
-        let headers = self.headers.iter();
-        let sizes = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
-        sizes.sum::<usize>().saturating_sub(USUAL_HEADERS_BYTES)
+        self.headers
+            .iter()
+            .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len())
+            .sum::<usize>()
+            .saturating_sub(USUAL_HEADERS_BYTES)
     }
 
-    /// Identifies the client. It is the same in all its requests, on any connection.
+    /// The client's id, which is the same in all its requests, on any connection.
     pub fn client_id(&self) -> &str {
         self.text(&CLIENT_ID)
     }
@@ -65,10 +67,10 @@ impl GrpcCallContext {
         SocketAddr::new(self.peer.ip().to_canonical(), self.peer.port())
     }
 
-    /// Makes `known` refer to this call's connection.
-    pub fn note_connection(&self, known: &mut WeakGrpcConnection) {
-        if known.0.as_ptr() != Arc::as_ptr(&self.peer) {
-            known.0 = Arc::downgrade(&self.peer);
+    /// Makes `connection` refer to this call's connection.
+    pub fn note_connection(&self, connection: &mut WeakGrpcConnection) {
+        if connection.0.as_ptr() != Arc::as_ptr(&self.peer) {
+            connection.0 = Arc::downgrade(&self.peer);
         }
     }
 
@@ -77,34 +79,33 @@ impl GrpcCallContext {
         parse_grpc_timeout(self.text("grpc-timeout"))
     }
 
-    /// The account with which the client says that it has signed the request.
+    /// The access key with which the client claims to have signed the request.
     pub fn access_key(&self) -> &str {
         let credential = self.authorization("Credential");
         credential.split('/').next().unwrap_or_default()
     }
 
-    /// The text that was signed, and its HMAC-SHA1 with the secret of the account.
+    /// Returns the signed text and the client's signature, an HMAC-SHA1 with the account's secret.
     pub fn signature(&self) -> (&str, Vec<u8>) {
         let signature = decode_hex(self.authorization("Signature"));
         (self.text("x-mq-date-time"), signature.unwrap_or_default())
     }
 
-    /// A field of `authorization`, for example `MQv2-HMAC-SHA1 Credential=key/region,
-    /// SignedHeaders=x-mq-date-time, Signature=0A`.
+    /// Returns a field of the `authorization` header, which looks like `MQv2-HMAC-SHA1
+    /// Credential=key/region, SignedHeaders=x-mq-date-time, Signature=0A`.
     fn authorization(&self, name: &str) -> &str {
         let Some((_, fields)) = self.text(AUTHORIZATION).split_once(' ') else {
             return "";
         };
-        let mut fields = fields
-            .split(',')
-            .filter_map(|field| field.trim().split_once('='));
         fields
+            .split(',')
+            .filter_map(|field| field.trim().split_once('='))
             .find(|(key, _)| *key == name)
             .map_or("", |(_, value)| value)
     }
 }
 
-/// Refers to a connection without keeping it. The default refers to one that has ended.
+/// Refers to a connection without keeping it alive. The default value acts as a closed connection.
 #[derive(Debug, Default)]
 pub struct WeakGrpcConnection(Weak<SocketAddr>);
 
@@ -115,12 +116,14 @@ impl WeakGrpcConnection {
     }
 }
 
-/// The bytes that hexadecimal digits stand for.
+/// Decodes hexadecimal digits. Returns `None` if one is invalid or their number is odd.
 fn decode_hex(digits: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u32>> = digits.chars().map(|digit| digit.to_digit(16)).collect();
-    let pairs = digits?;
-    let pairs = pairs.chunks(2);
-    pairs
+    let nibbles: Vec<u32> = digits
+        .chars()
+        .map(|digit| digit.to_digit(16))
+        .collect::<Option<_>>()?;
+    nibbles
+        .chunks(2)
         .map(|pair| match *pair {
             [high, low] => u8::try_from(high << 4 | low).ok(),
             _ => None,
@@ -143,12 +146,12 @@ fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// The refusal of a call whose sender is not accepted.
+/// The rejection of a call that has failed authentication.
 #[derive(Debug)]
 pub struct GrpcAuthenticationError {
-    /// The response.
+    /// The status to respond with.
     pub status: Status,
-    /// How long the response waits. Other calls of the connection do not.
+    /// How long to delay the response. Other calls of the connection are not delayed.
     pub delay: Duration,
 }
 
@@ -159,7 +162,7 @@ impl From<Status> for GrpcAuthenticationError {
     }
 }
 
-/// What a broker does for clients. Errors are part of the responses.
+/// The methods that a broker serves to gRPC clients. Errors are reported inside the responses.
 #[rustfmt::skip]
 pub trait MessagingService: Send + Sync + 'static {
     /// The authenticated sender of a call.
@@ -172,8 +175,8 @@ pub trait MessagingService: Send + Sync + 'static {
     fn heartbeat(&self, from: Self::Caller, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;
     fn notify_client_termination(&self, from: Self::Caller, request: NotifyClientTerminationRequest) -> impl Future<Output = NotifyClientTerminationResponse> + Send;
     fn send_message(&self, from: Self::Caller, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
-    /// The chunks have [`ReceiveMessageResponse`]s. Each is made when the one before has been
-    /// passed on.
+    /// Returns chunks of encoded [`ReceiveMessageResponse`]s. Each chunk is built only after the
+    /// previous one has been handed to HTTP/2.
     fn receive_message(&self, from: Self::Caller, request: ReceiveMessageRequest) -> impl Future<Output = Result<GrpcResponseChunkStream, Status>> + Send;
     fn ack_message(&self, from: Self::Caller, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
     fn change_invisible_duration(&self, from: Self::Caller, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;

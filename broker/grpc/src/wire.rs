@@ -1,6 +1,6 @@
-//! Messages in the bodies of HTTP/2 requests and answers, as "gRPC over HTTP2" defines them. In
-//! front of each message are a byte that says whether it is compressed, and its length. The outcome
-//! of a call is in the trailers of its response.
+//! Frames messages in the bodies of HTTP/2 requests and responses, as "gRPC over HTTP2" defines it.
+//! Each message is prefixed with a compression flag byte and its length. The outcome of a call is
+//! in the trailers of its response.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -23,15 +23,16 @@ use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
 pub type TelemetryCommandStream =
     Pin<Box<dyn Stream<Item = Result<TelemetryCommand, GrpcError>> + Send>>;
 
-/// Length of the part in front of a message.
+/// Length of a message's prefix: the compression flag and the message length.
 const PREFIX: usize = 5;
-/// Further messages are encoded only after so many bytes have been passed on.
+/// Target size of a response chunk. Further messages are encoded only after the chunk has been
+/// handed to HTTP/2.
 const CHUNK: usize = 64 * 1024;
 
 /// Why a call has failed as a whole. Most errors are in responses instead, see [`crate::code`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcError {
-    /// A status code of gRPC.
+    /// A gRPC status code.
     code: u8,
     message: String,
 }
@@ -58,8 +59,10 @@ impl GrpcError {
         Self::new(13, text)
     }
 
+    /// Adds `grpc-status` and the percent-encoded `grpc-message` to `headers`.
     fn write(&self, headers: &mut HeaderMap) {
         headers.insert("grpc-status", HeaderValue::from(u16::from(self.code)));
+
         let mut text = String::new();
         for byte in self.message.bytes() {
             match byte {
@@ -77,12 +80,12 @@ impl GrpcError {
 /// The messages of a request.
 pub struct GrpcRequestStream {
     body: Incoming,
-    /// What has arrived and was not taken.
+    /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
     budget: Arc<GrpcConnectionMemoryBudget>,
-    /// For the last message, if it did not arrive in one piece.
+    /// The memory reserved for the latest message, if it did not arrive in one piece.
     memory: Option<MemoryReservation>,
-    /// Limit for one message.
+    /// Size limit for one message.
     max_message_bytes: usize,
 }
 
@@ -101,21 +104,22 @@ impl GrpcRequestStream {
         }
     }
 
-    /// The next message; `None` at the end of the request. The message before it no longer counts
-    /// in the memory budget.
+    /// Returns the next message, or `None` at the end of the request. Releases the memory that was
+    /// reserved for the previous message.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, GrpcError> {
         self.memory = None;
+
         loop {
             if let Some(message) = take(&mut self.buffer, self.max_message_bytes)? {
                 if self.memory.is_some() {
-                    // The buffer would keep the message's allocation.
+                    // Copy the remainder, or the buffer would keep the message's allocation alive.
                     self.buffer = BytesMut::from(&self.buffer[..]);
                 }
-                let message = M::decode(message);
-                return message
+                return M::decode(message)
                     .map(Some)
                     .map_err(|error| GrpcError::internal(error.to_string()));
             }
+
             if let Some([_, length @ ..]) = self.buffer.first_chunk::<PREFIX>() {
                 let length = PREFIX + u32::from_be_bytes(*length) as usize;
                 Box::pin(self.read_message(length)).await?;
@@ -140,7 +144,8 @@ impl GrpcRequestStream {
         }
     }
 
-    /// Gets memory for the message that has begun, and reads until the buffer has `length` bytes.
+    /// Reserves memory for a partly received message, and reads until the buffer has `length`
+    /// bytes.
     async fn read_message(&mut self, length: usize) -> Result<(), GrpcError> {
         let no_memory = || GrpcError::resource_exhausted("no memory for this request now");
         let Some(memory) = self.budget.reserve_request(length).await else {
@@ -148,13 +153,16 @@ impl GrpcRequestStream {
             return Err(no_memory());
         };
         self.buffer.reserve(length - self.buffer.len());
+
         let mut progress = SlowPeerDetector::default();
         while self.buffer.len() < length {
-            let before = self.buffer.len();
+            let previous_len = self.buffer.len();
             if let Ok(read) = tokio::time::timeout(REVIEW_INTERVAL, self.read()).await {
                 read?;
             }
-            progress.transferred(self.buffer.len() - before);
+            progress.transferred(self.buffer.len() - previous_len);
+
+            // Evict a stalled sender only if others need its memory.
             let is_waiting = self.buffer.len() < length;
             if progress.is_stalled(is_waiting, tokio::time::Instant::now())
                 && memory.pool().is_exhausted()
@@ -163,31 +171,36 @@ impl GrpcRequestStream {
                 return Err(no_memory());
             }
         }
+
         self.memory = Some(memory);
         Ok(())
     }
 
-    /// Reads the request without keeping it. Some clients would take a response that comes before
-    /// its end for a failure of the connection.
+    /// Reads the rest of the request and drops it. Some clients would mistake a response that
+    /// arrives before the end of their request for a connection failure.
     pub(crate) async fn discard(&mut self) {
-        let mut left = self.budget.max_request_bytes;
+        let mut remaining_bytes = self.budget.max_request_bytes;
         while let Some(Ok(frame)) = self.body.frame().await
-            && let Some(rest) = left.checked_sub(frame.data_ref().map_or(0, Bytes::len))
+            && let Some(rest) = remaining_bytes.checked_sub(frame.data_ref().map_or(0, Bytes::len))
         {
-            left = rest;
+            remaining_bytes = rest;
         }
     }
 
-    /// The message of a request that has exactly one.
+    /// Reads a request that must consist of exactly one message.
     pub(crate) async fn single<M: Message + Default>(&mut self) -> Result<M, GrpcError> {
-        let message = self.next().await?;
-        let message = message.ok_or_else(|| GrpcError::internal("the request has no message"))?;
+        let message = self
+            .next()
+            .await?
+            .ok_or_else(|| GrpcError::internal("the request has no message"))?;
+
+        // Wait for the end of the request. A call that holds reserved memory may not wait forever.
         let deadline = self
             .memory
             .is_some()
             .then(|| tokio::time::Instant::now() + STALL_TIMEOUT);
         while self.buffer.is_empty() {
-            let goes_on = if let Some(deadline) = deadline {
+            let has_more = if let Some(deadline) = deadline {
                 let read = Box::pin(tokio::time::timeout_at(deadline, self.read())).await;
                 read.map_err(|_| {
                     GrpcError::internal("the request does not end behind its message")
@@ -195,18 +208,19 @@ impl GrpcRequestStream {
             } else {
                 self.read().await
             };
-            if !goes_on? {
+            if !has_more? {
                 // The buffer would keep the message's allocation while the call waits.
                 self.buffer = BytesMut::new();
                 return Ok(message);
             }
         }
+
         Err(GrpcError::internal("the request has several messages"))
     }
 }
 
-/// Takes one message off the beginning, if it is complete.
-pub(crate) fn take(buffer: &mut BytesMut, most: usize) -> Result<Option<Bytes>, GrpcError> {
+/// Removes the first message from `buffer` and returns it. Returns `None` if it is incomplete.
+pub(crate) fn take(buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Bytes>, GrpcError> {
     let Some([compressed, length @ ..]) = buffer.first_chunk::<PREFIX>() else {
         return Ok(None);
     };
@@ -214,11 +228,13 @@ pub(crate) fn take(buffer: &mut BytesMut, most: usize) -> Result<Option<Bytes>, 
         let text = "compressed requests are not served; the body of a message may be compressed";
         return Err(GrpcError::unimplemented(text));
     }
+
     let length = u32::from_be_bytes(*length) as usize;
-    if length > most {
-        let text = format!("a request may have {most} bytes, but this one has {length}");
+    if length > max_bytes {
+        let text = format!("a request may have {max_bytes} bytes, but this one has {length}");
         return Err(GrpcError::resource_exhausted(text));
     }
+
     if buffer.len() < PREFIX + length {
         return Ok(None);
     }
@@ -226,6 +242,7 @@ pub(crate) fn take(buffer: &mut BytesMut, most: usize) -> Result<Option<Bytes>, 
     Ok(Some(buffer.split_to(length).freeze()))
 }
 
+/// Appends `message` to `out`, with its prefix.
 fn put(message: &impl Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(PREFIX + length);
@@ -243,7 +260,7 @@ pub struct GrpcResponseChunk(BytesMut);
 pub type GrpcResponseChunkStream = Box<dyn Iterator<Item = GrpcResponseChunk> + Send>;
 
 impl GrpcResponseChunk {
-    /// For a response of which about so many bytes are left.
+    /// Creates an empty chunk for a response that has about `bytes` bytes left to send.
     pub fn for_remaining(bytes: usize) -> Self {
         Self(BytesMut::with_capacity(bytes.min(CHUNK + CHUNK / 8)))
     }
@@ -276,7 +293,8 @@ impl GrpcResponseBody {
         Self::Single(Some(bytes.freeze())).response()
     }
 
-    /// A response of any method that has only its status, which is the first field of them all.
+    /// Builds a response that has only a status. It is valid for any method, because the status is
+    /// the first field of every response type.
     pub(crate) fn status(status: Status) -> GrpcHttpResponse {
         let status = Some(status);
         Self::single(&HeartbeatResponse { status })
@@ -296,7 +314,7 @@ impl GrpcResponseBody {
         response
     }
 
-    /// Whether it belongs in the memory budget.
+    /// Whether this response can be long enough to be counted in the memory budget.
     pub(crate) fn may_be_long(&self) -> bool {
         match self {
             Self::Single(Some(message)) => message.len() > SMALL_BYTES,
@@ -322,7 +340,7 @@ impl Body for GrpcResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let mut trailers = HeaderMap::new();
-        let next = match &mut *self {
+        let next_data = match &mut *self {
             Self::Single(message) => message.take(),
             Self::Chunks(chunks) => chunks.next().map(|chunk| chunk.0.freeze()),
             Self::Commands(commands) => match ready!(commands.poll_next_unpin(cx)) {
@@ -339,7 +357,8 @@ impl Body for GrpcResponseBody {
             },
             Self::Ended => return Poll::Ready(None),
         };
-        Poll::Ready(Some(Ok(match next {
+
+        let frame = match next_data {
             Some(part) => Frame::data(part),
             None => {
                 *self = Self::Ended;
@@ -348,7 +367,8 @@ impl Body for GrpcResponseBody {
                 }
                 Frame::trailers(trailers)
             }
-        })))
+        };
+        Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Messages with a delivery time of their own: the time, and the handle to recall them.
+//! Timer messages: computes their delivery time, and encodes the handles that recall them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
@@ -34,24 +34,25 @@ impl TimerDeliveryTimeLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IllegalDeliveryTime;
 
-/// The time of the message's slot (`TIMER_OUT_MS`), None if it is delivered at once (upstream
-/// `HookUtils.transformTimerMessage`).
+/// Returns the time of the message's timer slot (`TIMER_OUT_MS`), or `None` if the message is
+/// delivered at once (upstream `HookUtils.transformTimerMessage`).
 pub(crate) fn out_ms(
     properties: &[u8],
     now: i64,
-    rules: &TimerDeliveryTimeLimits,
+    limits: &TimerDeliveryTimeLimits,
 ) -> Result<Option<i64>, IllegalDeliveryTime> {
-    // A delivered message that a client sends again with all its properties.
+    // A client is resending a delivered message with all its properties.
     if find_property(properties, TIMER_OUT_MS).is_some() {
         return Ok(None);
     }
-    let found = TIMER_PROPERTIES
+
+    let timer_property = TIMER_PROPERTIES
         .iter()
         .find_map(|name| Some((*name, find_property(properties, name)?)));
-    let Some((name, value)) = found else {
+    let Some((name, text)) = timer_property else {
         return Ok(None);
     };
-    let value: i64 = std::str::from_utf8(value)
+    let value: i64 = std::str::from_utf8(text)
         .ok()
         .and_then(|v| v.parse().ok())
         .ok_or(IllegalDeliveryTime)?;
@@ -60,21 +61,22 @@ pub(crate) fn out_ms(
         "TIMER_DELAY_MS" => now.saturating_add(value),
         _ => value,
     };
+
     if deliver_at <= now {
         return match find_property(properties, TIMER_DEL_UNIQKEY) {
             Some(_) => Err(IllegalDeliveryTime),
             None => Ok(None),
         };
     }
-    if deliver_at - now > rules.max_delay_ms {
+    if deliver_at - now > limits.max_delay_ms {
         return Err(IllegalDeliveryTime);
     }
-    Ok(Some(timer_slot(deliver_at, rules.precision_ms)))
+    Ok(Some(timer_slot(deliver_at, limits.precision_ms)))
 }
 
-/// Adds the properties for the delivery to the real topic.
-pub(crate) fn set_target(properties: &mut Vec<u8>, topic: &str, queue_id: i32, out_ms: i64) {
-    set_property(properties, TIMER_OUT_MS, out_ms.to_string().as_bytes());
+/// Adds the properties that say when, and to which topic and queue, a timer message is delivered.
+pub(crate) fn set_target(properties: &mut Vec<u8>, topic: &str, queue_id: i32, slot_ms: i64) {
+    set_property(properties, TIMER_OUT_MS, slot_ms.to_string().as_bytes());
     set_property(properties, "REAL_TOPIC", topic.as_bytes());
     set_property(properties, "REAL_QID", queue_id.to_string().as_bytes());
 }
@@ -110,6 +112,7 @@ impl RecallHandle {
                 .with_decode_padding_mode(base64::engine::DecodePaddingMode::Indifferent),
         );
         let text = String::from_utf8(engine.decode(handle).ok()?).ok()?;
+
         let mut parts = text.split(' ');
         if parts.next() != Some("v1") || text.contains(char::is_control) {
             return None;
@@ -148,7 +151,7 @@ mod tests {
     #[test]
     fn the_slot_of_a_message_is_over_when_its_time_has_come() {
         for (pairs, expected) in [
-            // As a 5.3.3 broker computed it.
+            // The expected value comes from a 5.3.3 broker.
             (
                 &[("TIMER_DELAY_MS", "2000")][..],
                 Ok(Some(1_797_550_882_000)),
@@ -169,7 +172,7 @@ mod tests {
                 &[("TIMER_DELIVER_MS", "1"), ("TIMER_DELAY_SEC", "1")],
                 Ok(Some(1_797_550_881_000)),
             ),
-            // At once.
+            // Delivered at once.
             (&[("TIMER_DELIVER_MS", "5")], Ok(None)),
             (&[("TIMER_DELAY_SEC", "0")], Ok(None)),
             (&[("TIMER_DELAY_MS", "-7")], Ok(None)),
@@ -178,7 +181,7 @@ mod tests {
                 Ok(None),
             ),
             (&[("KEYS", "k")], Ok(None)),
-            // Never.
+            // Rejected.
             (&[("TIMER_DELAY_SEC", "259201")], Err(IllegalDeliveryTime)),
             (
                 &[("TIMER_DELAY_SEC", "9223372036854775807")],

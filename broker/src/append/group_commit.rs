@@ -1,4 +1,4 @@
-//! One write for the sends of many connections.
+//! Group commit: writes the messages of many connections with one system call.
 //!
 //! With many connections and one request in flight on each, every read from a socket returns one
 //! message. Writing each message separately would cost a `pwrite`, a dispatch and several locks for
@@ -26,8 +26,8 @@ const MAX_READS: usize = 64;
 /// written.
 const MAX_BYTES: usize = 128 * 1024;
 
-/// Sends the responses right after a write. Responses whose position is not reached yet have to
-/// wait.
+/// Sends the responses to sends right after a log write. A response is queued instead if the log
+/// has not reached its position at the required ack level yet.
 pub struct SendAckWriter<'a> {
     broker: &'a BrokerState,
     watermarks: CommitLogWatermarks,
@@ -54,14 +54,14 @@ impl<'a> SendAckWriter<'a> {
         connection: &Arc<Connection>,
         responses: impl Iterator<Item = PendingSendAck>,
         out: &mut BytesMut,
-        ids: &mut String,
+        msg_id_buffer: &mut String,
     ) {
         let broker = self.broker;
-        let writer = broker.pending_send_acks.encoder();
+        let encoder = broker.pending_send_acks.encoder();
+
         for PendingSendAck { level, ack } in responses {
-            let ready = if level.reached(&self.watermarks, self.replicated_phy_offset)
-                >= ack.end_phy_offset
-            {
+            let reached_offset = level.reached(&self.watermarks, self.replicated_phy_offset);
+            let ready_ack = if reached_offset >= ack.end_phy_offset {
                 Some(broker.pending_send_acks.check_epoch(level, ack))
             } else {
                 let reached = || broker.reached(level);
@@ -69,19 +69,22 @@ impl<'a> SendAckWriter<'a> {
                     .pending_send_acks
                     .wait(level, connection, ack, reached)
             };
-            match ready {
-                Some(answer) => {
-                    writer.write(out, &answer, answer.response_code, None, ids);
-                    let took = self.now.saturating_duration_since(answer.received_at);
-                    answer.record(&broker.node.metrics, answer.response_code, took);
+
+            match ready_ack {
+                Some(ack) => {
+                    encoder.write(out, &ack, ack.response_code, None, msg_id_buffer);
+                    let latency = self.now.saturating_duration_since(ack.received_at);
+                    ack.record(&broker.node.metrics, ack.response_code, latency);
                 }
                 None => self.has_queued_acks = true,
             }
         }
     }
 
+    /// Finishes a round of responses.
+    ///
     /// If the store failed after the watermarks were read, nobody would send the responses that
-    /// were just queued. So they are answered with the error here.
+    /// were just queued, so they are failed with the store's error here.
     pub fn end(self) {
         if self.has_queued_acks
             && let Some(reason) = self.broker.store.poisoned()
@@ -91,7 +94,7 @@ impl<'a> SendAckWriter<'a> {
     }
 }
 
-/// Collects what the connections of a broker have appended.
+/// Batches the log writes and the responses of all connections of a broker.
 pub(crate) struct GroupCommit {
     broker: Arc<BrokerState>,
     batches: Mutex<GroupCommitBatches>,
@@ -127,7 +130,8 @@ impl GroupCommit {
         })
     }
 
-    /// Takes the responses of one socket read, and has them sent when its messages are written.
+    /// Adds the responses of one socket read to the open batch. They are sent once their messages
+    /// are written.
     pub(crate) fn enqueue(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -137,12 +141,16 @@ impl GroupCommit {
         let batch = &mut batches.open;
         batch.socket_read_count += 1;
         if !acks.is_empty() {
-            batch.request_bytes += acks.iter().map(|one| one.ack.request_bytes).sum::<usize>();
+            batch.request_bytes += acks
+                .iter()
+                .map(|pending| pending.ack.request_bytes)
+                .sum::<usize>();
             batch
                 .ack_counts_by_connection
                 .push((Arc::clone(connection), acks.len()));
             batch.acks.append(acks);
         }
+
         if batch.socket_read_count >= MAX_READS || batch.request_bytes >= MAX_BYTES {
             self.commit_open(batches);
         } else {
@@ -150,14 +158,18 @@ impl GroupCommit {
         }
     }
 
-    /// Has what the caller has appended written with the next batch, also if it is cancelled after
-    /// its first poll. It may return earlier: only [`ResponseDurabilityRequirement::wait`] tells.
+    /// Requests that the caller's appended records are written with the next batch. The request
+    /// stands even if this future is cancelled after its first poll.
+    ///
+    /// This may return before the write. Only [`ResponseDurabilityRequirement::wait`] confirms it.
     pub(crate) async fn write(self: &Arc<Self>) {
         let mut is_enqueued = false;
         std::future::poll_fn(|cx| {
-            if std::mem::replace(&mut is_enqueued, true) {
+            if is_enqueued {
                 return Poll::Ready(());
             }
+            is_enqueued = true;
+
             let mut batches = self.batches.lock();
             batches.open.wakers.push(cx.waker().clone());
             self.schedule(batches);
@@ -166,15 +178,20 @@ impl GroupCommit {
         .await;
     }
 
+    /// Makes sure that a task will commit the open batch.
     fn schedule(self: &Arc<Self>, mut batches: MutexGuard<'_, GroupCommitBatches>) {
-        // A simulation that runs the store's threads as steps has no tasks for connections either.
+        // A simulation runs the store's threads as steps and has no connection tasks either, so
+        // commit at once.
         if !self.broker.store.config().spawns_background_threads {
             return self.commit_open(batches);
         }
-        if std::mem::replace(&mut batches.is_scheduled, true) {
+
+        if batches.is_scheduled {
             return;
         }
+        batches.is_scheduled = true;
         drop(batches);
+
         let group_commit = Arc::downgrade(self);
         self.broker.event_loop.spawn(async move {
             if let Some(group_commit) = group_commit.upgrade() {
@@ -183,8 +200,8 @@ impl GroupCommit {
         });
     }
 
-    /// Writes the open batch and sends its responses. Another thread may still be sending those of
-    /// the batch before.
+    /// Writes the open batch and sends its responses. Another thread may still be sending the
+    /// responses of the previous batch.
     fn commit(&self) {
         let mut batches = self.batches.lock();
         batches.is_scheduled = false;
@@ -193,6 +210,7 @@ impl GroupCommit {
         }
     }
 
+    /// Replaces the open batch with an empty one, and commits it without holding the lock.
     fn commit_open(&self, mut batches: MutexGuard<'_, GroupCommitBatches>) {
         let next = batches.spare.pop().unwrap_or_default();
         let mut batch = std::mem::replace(&mut batches.open, next);
@@ -203,18 +221,21 @@ impl GroupCommit {
 }
 
 impl GroupCommitBatch {
+    /// Writes the log, wakes the waiting tasks and sends the responses. Leaves the batch empty.
     fn commit(&mut self, broker: &BrokerState) {
-        (self.socket_read_count, self.request_bytes) = (0, 0);
+        self.socket_read_count = 0;
+        self.request_bytes = 0;
         broker.store.drive();
         self.wakers.drain(..).for_each(Waker::wake);
         if self.acks.is_empty() {
             return;
         }
-        let mut round = SendAckWriter::new(broker);
+
+        let mut ack_writer = SendAckWriter::new(broker);
         let mut acks = self.acks.drain(..);
         for (connection, count) in self.ack_counts_by_connection.drain(..) {
             self.response_buffer.clear();
-            round.write_acks(
+            ack_writer.write_acks(
                 &connection,
                 acks.by_ref().take(count),
                 &mut self.response_buffer,
@@ -224,26 +245,28 @@ impl GroupCommitBatch {
                 connection.send_encoded(&self.response_buffer);
             }
         }
-        round.end();
-        // Responses to pops have passed through it, and it belongs to no budget.
+        ack_writer.end();
+
+        // Pop responses also pass through this buffer and can make it large. No memory budget
+        // counts it, so do not keep a large one.
         if self.response_buffer.capacity() > memory::LARGE_BYTES {
             self.response_buffer = BytesMut::new();
         }
     }
 }
 
-/// What must have happened to the log before a request is answered.
+/// The position and ack level that the log must reach before a request gets its response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseDurabilityRequirement {
     pub(crate) ack_level: SendAckLevel,
     /// End of the request's records.
     pub(crate) end_phy_offset: u64,
-    /// The value of `PendingSendAckTable::epoch` before they were appended.
+    /// The value of `PendingSendAckTable::epoch` before the request's records were appended.
     pub(crate) pending_ack_table_epoch: u64,
 }
 
 impl ResponseDurabilityRequirement {
-    /// For a request that has appended nothing.
+    /// Returns the requirement of a request that has appended nothing.
     pub(crate) fn nothing(broker: &BrokerState) -> Self {
         Self {
             ack_level: SendAckLevel::Confirmed,
@@ -252,18 +275,18 @@ impl ResponseDurabilityRequirement {
         }
     }
 
-    /// Waits for the target, for a request that has a task and no remoting connection. `bytes`
-    /// count as in flight meanwhile, and timeouts count from `received`.
+    /// Waits until the requirement is met, for a request that runs in a task and has no remoting
+    /// connection. Meanwhile `bytes` are counted as in flight. Timeouts start at `received_at`.
     ///
     /// # Errors
     ///
-    /// With the code that a remoting send would get: a timeout of the disk or the slaves, or an
-    /// unknown outcome.
+    /// Fails with the code that a remoting send would get: a flush timeout, a replication timeout,
+    /// or an unknown outcome.
     pub(crate) async fn wait(
         self,
         broker: &BrokerState,
         bytes: usize,
-        received: Instant,
+        received_at: Instant,
     ) -> Result<(), RequestError> {
         let Self {
             ack_level: level,
@@ -271,30 +294,34 @@ impl ResponseDurabilityRequirement {
             pending_ack_table_epoch: ack_epoch,
         } = self;
         let reached = || broker.reached(level);
-        if reached() < end_phy_offset || broker.pending_send_acks.epoch() != ack_epoch {
-            let notifier = Arc::new(DurabilityWaiter::default());
-            let answer = SendAck::with_notifier(
-                Arc::clone(&notifier),
-                (end_phy_offset, ack_epoch),
-                bytes,
-                received,
-            );
-            let mut round = SendAckWriter::new(broker);
-            match broker
-                .pending_send_acks
-                .wait_detached(level, answer, reached)
-            {
-                Some(answer) => notifier.complete(answer.response_code, None),
-                None => round.has_queued_acks = true,
-            }
-            round.end();
-            let (code, remark) = notifier.outcome().await;
-            return match code {
-                response_code::SUCCESS => Ok(()),
-                _ => Err(RequestError::new(code, remark.unwrap_or_default())),
-            };
+
+        if reached() >= end_phy_offset && broker.pending_send_acks.epoch() == ack_epoch {
+            broker
+                .node
+                .metrics
+                .put_latency
+                .record(received_at.elapsed());
+            return Ok(());
         }
-        broker.node.metrics.put_latency.record(received.elapsed());
-        Ok(())
+
+        let notifier = Arc::new(DurabilityWaiter::default());
+        let ack = SendAck::with_notifier(
+            Arc::clone(&notifier),
+            (end_phy_offset, ack_epoch),
+            bytes,
+            received_at,
+        );
+        let mut ack_writer = SendAckWriter::new(broker);
+        match broker.pending_send_acks.wait_detached(level, ack, reached) {
+            Some(ready_ack) => notifier.complete(ready_ack.response_code, None),
+            None => ack_writer.has_queued_acks = true,
+        }
+        ack_writer.end();
+
+        let (code, remark) = notifier.outcome().await;
+        match code {
+            response_code::SUCCESS => Ok(()),
+            _ => Err(RequestError::new(code, remark.unwrap_or_default())),
+        }
     }
 }

@@ -66,7 +66,7 @@ pub(crate) enum EndTransactionFieldMismatch {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HalfMessage<'a> {
     pub(crate) record: MessageRecordView<'a>,
-    /// The topic that it goes to when it is committed.
+    /// The topic that receives the message when the transaction is committed.
     pub(crate) real_topic: &'a str,
     pub(crate) queue_id: i32,
     pub(crate) producer_group: &'a str,
@@ -76,10 +76,13 @@ pub(crate) struct HalfMessage<'a> {
 }
 
 impl<'a> HalfMessage<'a> {
-    /// Returns `None` if the record is no half message or lacks its real topic or queue.
+    /// Returns `None` if the record is not a half message, or lacks its real topic or queue.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let record = MessageRecordView::parse(bytes).ok()?;
-        (record.topic == TRANS_HALF_TOPIC.as_bytes()).then_some(())?;
+        if record.topic != TRANS_HALF_TOPIC.as_bytes() {
+            return None;
+        }
+
         let mut half = Self::of(record)?;
         // A copy comes after its original.
         half.offset.original_queue_offset = half
@@ -93,7 +96,8 @@ impl<'a> HalfMessage<'a> {
     pub(crate) fn of(record: MessageRecordView<'a>) -> Option<Self> {
         let text = |name| std::str::from_utf8(record.property(name)?).ok();
         let number = |name| text(name)?.trim().parse().ok();
-        let origin = number(property::TRAN_PREPARED_QUEUE_OFFSET).filter(|origin| *origin >= 0);
+        let original_offset = number(property::TRAN_PREPARED_QUEUE_OFFSET)
+            .filter(|original_offset| *original_offset >= 0);
         Some(Self {
             record,
             real_topic: text(property::REAL_TOPIC)?,
@@ -101,7 +105,7 @@ impl<'a> HalfMessage<'a> {
             producer_group: text(property::PGROUP).unwrap_or_default(),
             offset: HalfMessageAndOriginalOffsets {
                 queue_offset: record.queue_offset,
-                original_queue_offset: origin.unwrap_or(record.queue_offset),
+                original_queue_offset: original_offset.unwrap_or(record.queue_offset),
             },
             check_times: text(property::TRANSACTION_CHECK_TIMES)
                 .map(|times| times.trim().parse().unwrap_or(0)),
@@ -166,35 +170,39 @@ impl<'a> HalfMessage<'a> {
     /// Decides what to do with this half message in a round of checks.
     pub(crate) fn examine(&self, round: &TransactionCheckParams) -> TransactionCheckAction {
         let record = &self.record;
-        let times = self.check_times();
-        // The producer's clock may be wrong, so its time does not count.
-        let too_old = record.store_timestamp < round.now_ms.saturating_sub(round.file_reserved_ms);
-        if times >= round.max_check_times || too_old {
+        let check_count = self.check_times();
+        // Use the store timestamp, because the producer's clock may be wrong.
+        let is_too_old =
+            record.store_timestamp < round.now_ms.saturating_sub(round.file_reserved_ms);
+        if check_count >= round.max_check_times || is_too_old {
             return TransactionCheckAction::GiveUp;
         }
+
         // For the original message, use the time at which the broker stored it. A copy keeps only
         // the producer's time.
-        let since = match self.check_times {
+        let start_ms = match self.check_times {
             None if self.offset.queue_offset == self.offset.original_queue_offset => {
                 record.store_timestamp
             }
             _ => record.born_timestamp.min(record.store_timestamp),
         };
-        // If the time is far in the future, the clock was set back. Do not wait in this case.
-        let is_within = |ms: i64| round.now_ms.saturating_sub(since).saturating_abs() < ms;
+
+        // A start time far in the future means that the clock was set back. Do not wait then.
+        let is_within = |ms: i64| round.now_ms.saturating_sub(start_ms).saturating_abs() < ms;
         let immunity_ms = record
             .property(property::CHECK_IMMUNITY_TIME_IN_SECONDS)
             .and_then(|seconds| std::str::from_utf8(seconds).ok()?.trim().parse().ok())
             .filter(|seconds: &i64| *seconds >= 0)
             .map(|seconds| seconds.saturating_mul(1_000));
+
         match immunity_ms {
             Some(immunity) if is_within(immunity) => {
-                TransactionCheckAction::Wait(since.saturating_add(immunity))
+                TransactionCheckAction::Wait(start_ms.saturating_add(immunity))
             }
-            None if times == 0 && is_within(round.transaction_timeout_ms) => {
+            None if check_count == 0 && is_within(round.transaction_timeout_ms) => {
                 TransactionCheckAction::EndRound
             }
-            _ => TransactionCheckAction::Check(times.saturating_add(1)),
+            _ => TransactionCheckAction::Check(check_count.saturating_add(1)),
         }
     }
 }
@@ -214,13 +222,15 @@ pub(crate) struct TransactionCheckParams {
 /// What to do with an open half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransactionCheckAction {
-    /// Move it to TRANS_CHECK_MAX_TIME_TOPIC, because it was checked too often or is too old.
+    /// Move the message to TRANS_CHECK_MAX_TIME_TOPIC, because it was checked too often or is too
+    /// old.
     GiveUp,
-    /// Nothing. It is too new, and so are all later ones.
+    /// End the round: this message is too new to be checked, and so are all later ones.
     EndRound,
-    /// Nothing before this time, which the producer has set (CHECK_IMMUNITY_TIME_IN_SECONDS).
+    /// Do not check before this time in ms, which the producer has set with
+    /// CHECK_IMMUNITY_TIME_IN_SECONDS.
     Wait(i64),
-    /// Ask the producer. Contains how many times, including this one.
+    /// Ask the producer. The value is the number of checks, including this one.
     Check(i32),
 }
 
@@ -254,6 +264,7 @@ pub(crate) fn op_states<'a>(
         Some(tag) if tag == REMOVE_TAG.as_bytes() => record.body,
         _ => b"",
     };
+
     body.split(|byte| *byte == b',')
         .filter_map(|offset| std::str::from_utf8(offset).ok()?.trim().parse().ok())
         .filter(|offset| *offset >= 0)

@@ -45,7 +45,7 @@ pub(crate) struct BrokerProducedMessage<'a> {
     pub delay_level: i32,
 }
 
-/// A copy of a message for the first queue of another topic.
+/// Builds a copy of a stored message for queue 0 of another topic.
 pub(crate) fn copy_of<'a>(
     record: &MessageRecordView<'a>,
     topic: &'a Topic,
@@ -66,7 +66,7 @@ pub(crate) fn copy_of<'a>(
     }
 }
 
-/// A message that the broker writes for itself.
+/// Builds a message that the broker writes for itself, in queue 0 and without properties.
 pub(crate) fn of_broker<'a>(
     broker: &BrokerState,
     topic: &'a Topic,
@@ -110,15 +110,16 @@ pub(crate) fn append_inner(
     broker: &BrokerState,
     messages: &[BrokerProducedMessage<'_>],
 ) -> Result<AppendResult, PutError> {
-    let mut placed: SmallVec<[StoredQueueAndProperties<'_>; 4]> = SmallVec::new();
+    let mut placements: SmallVec<[StoredQueueAndProperties<'_>; 4]> = SmallVec::new();
     for message in messages {
-        placed.push(place(broker, message)?);
+        placements.push(place(broker, message)?);
     }
+
     let puts: SmallVec<[PutMessage<'_>; 4]> = messages
         .iter()
-        .zip(&placed)
-        .map(|(message, placed)| PutMessage {
-            queue: &placed.queue,
+        .zip(&placements)
+        .map(|(message, placement)| PutMessage {
+            queue: &placement.queue,
             flag: message.flag,
             sys_flag: message.sys_flag,
             born_timestamp: message.born_timestamp,
@@ -127,10 +128,10 @@ pub(crate) fn append_inner(
             reconsume_times: message.reconsume_times,
             prepared_transaction_offset: message.prepared_transaction_offset,
             body: message.body,
-            properties: &placed.properties,
-            tags_code: placed.tags_code,
-            unique_key: placed.unique_key,
-            keys: placed.keys,
+            properties: &placement.properties,
+            tags_code: placement.tags_code,
+            unique_key: placement.unique_key,
+            keys: placement.keys,
         })
         .collect();
     append(&broker.store, AppendPriorityOnFullDisk::FollowUp, &puts)
@@ -145,54 +146,69 @@ struct StoredQueueAndProperties<'a> {
     keys: &'a str,
 }
 
+/// Decides where a message is stored: in the schedule topic if it has a delay level, in the timer
+/// topic if it has a delivery time in the future, and otherwise in its target queue.
 fn place<'a>(
     broker: &BrokerState,
     message: &BrokerProducedMessage<'a>,
 ) -> Result<StoredQueueAndProperties<'a>, PutError> {
-    let seen = scan(message.properties.as_bytes());
+    let scanned = scan(message.properties.as_bytes());
     let mut properties = Cow::Borrowed(message.properties.as_bytes());
     let levels = broker.schedule.levels();
     let level = message.delay_level.min(levels.max());
+
     let (queue, tags_code) = if level > 0 {
         let properties = properties.to_mut();
         set_property(properties, "REAL_TOPIC", message.topic.name().as_bytes());
         let queue_id = message.queue_id.to_string();
         set_property(properties, "REAL_QID", queue_id.as_bytes());
-        let scheduled = system_topic(broker, SCHEDULE_TOPIC)?;
-        let queue = Arc::clone(queue_of(broker, &scheduled, level - 1)?);
+        let schedule_topic = system_topic(broker, SCHEDULE_TOPIC)?;
+        let queue = Arc::clone(queue_of(broker, &schedule_topic, level - 1)?);
         (queue, TagsCode::DelayMs(levels.delay_ms(level)))
     } else {
-        let tags = TagsCode::Hash(tags_code(&message.properties[seen.tags]));
-        // The broker's own copies of a half message do not wait: the message will, after its
-        // commit.
-        let may_wait = broker.timers.settings().enabled && message.topic.accepts_client_sends;
-        let slot = if seen.has_delivery_time && may_wait {
-            let rules = TimerDeliveryTimeLimits::new(broker, &broker.node.config());
-            out_ms(&properties, broker.node.clock.now_ms(), &rules)
-                .map_err(|_| PutError::Busy("its delivery time is past, or too far away"))?
-        } else {
-            None
-        };
-        match slot {
-            Some(slot) => {
+        let tags = TagsCode::Hash(tags_code(&message.properties[scanned.tags]));
+        let queue = match timer_slot_of(broker, message, scanned.has_delivery_time)? {
+            Some(slot_ms) => {
                 let name = message.topic.name();
-                set_target(properties.to_mut(), name, message.queue_id, slot);
-                let waiting = system_topic(broker, TIMER_TOPIC)?;
-                (Arc::clone(queue_of(broker, &waiting, 0)?), tags)
+                set_target(properties.to_mut(), name, message.queue_id, slot_ms);
+                let timer_topic = system_topic(broker, TIMER_TOPIC)?;
+                Arc::clone(queue_of(broker, &timer_topic, 0)?)
             }
-            None => (
-                Arc::clone(queue_of(broker, message.topic, message.queue_id)?),
-                tags,
-            ),
-        }
+            None => Arc::clone(queue_of(broker, message.topic, message.queue_id)?),
+        };
+        (queue, tags)
     };
+
     Ok(StoredQueueAndProperties {
         queue,
         properties,
         tags_code,
-        unique_key: &message.properties[seen.unique_key],
-        keys: &message.properties[seen.keys],
+        unique_key: &message.properties[scanned.unique_key],
+        keys: &message.properties[scanned.keys],
     })
+}
+
+/// Returns the time of the timer slot in which a message waits, or `None` if it does not wait.
+#[inline]
+fn timer_slot_of(
+    broker: &BrokerState,
+    message: &BrokerProducedMessage<'_>,
+    has_delivery_time: bool,
+) -> Result<Option<i64>, PutError> {
+    // The broker's own copies of a half message do not wait. The message itself waits after its
+    // transaction is committed.
+    let may_wait = broker.timers.settings().enabled && message.topic.accepts_client_sends;
+    if !has_delivery_time || !may_wait {
+        return Ok(None);
+    }
+
+    let limits = TimerDeliveryTimeLimits::new(broker, &broker.node.config());
+    out_ms(
+        message.properties.as_bytes(),
+        broker.node.clock.now_ms(),
+        &limits,
+    )
+    .map_err(|_| PutError::Busy("its delivery time is past, or too far away"))
 }
 
 /// Appends either all messages or none.
@@ -218,18 +234,21 @@ pub(crate) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic
     topic.ok_or(PutError::Busy("a system topic is missing"))
 }
 
-/// Returns a topic with one queue that the broker creates when it needs it. Creating it blocks.
+/// Returns a topic that the broker creates on demand, with one queue. Creating the topic blocks.
 pub(crate) fn own_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topics = &broker.metadata.topics;
-    // Callers with the lease topic may be unable to block. A pop has waited for its record.
+    // Callers that ask for the lease topic may be unable to block. For that topic, a pop has
+    // already waited until its metadata record was logged.
     if let Some(topic) = topics.get(name)
         && (name == LEASE_TOPIC || !broker.state_log.has_unlogged_metadata())
     {
         return Ok(topic);
     }
-    let made = topics.create_for_group(name, 1, perm::READ | perm::WRITE, false);
-    let topic = made.map_err(|_| PutError::Busy("a topic of the broker cannot be made"))?;
-    // Otherwise, after a crash, the broker would have messages of an unknown topic.
+
+    let topic = topics
+        .create_for_group(name, 1, perm::READ | perm::WRITE, false)
+        .map_err(|_| PutError::Busy("a topic of the broker cannot be made"))?;
+    // Log the topic first, or a crash could leave messages of an unknown topic.
     broker.state_log.flush_metadata()?;
     Ok(topic)
 }

@@ -14,10 +14,11 @@ use store::{TIMER_DEL_UNIQKEY, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM};
 
 use crate::request_error::RequestError;
 
-/// The light queues of a message, and its offsets in them.
+/// The properties that list a message's light queues and its offsets in them.
 pub(crate) const LIGHT_QUEUE_PROPERTIES: &[&str] = &[QUEUES_PROPERTY, QUEUE_OFFSETS_PROPERTY];
 
-/// What the broker looks at among a message's properties; texts as places within them.
+/// The properties of a message that the broker acts on. Text values are given as byte ranges within
+/// the encoded properties.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ScannedMessageProperties {
     pub(crate) tags: Range<usize>,
@@ -29,88 +30,102 @@ pub(crate) struct ScannedMessageProperties {
     pub(crate) has_invalid_delay: bool,
     pub(crate) is_transactional: bool,
     pub(crate) has_delivery_time: bool,
-    /// Of 5.4's priority messages.
+    /// The priority, if this is a priority message (RocketMQ 5.4).
     pub(crate) priority: Option<i32>,
-    /// Names light queues.
+    /// The message names light queues to which it is also dispatched.
     pub(crate) is_multi_dispatch: bool,
-    /// Holds a property that the broker sets itself or must not store.
+    /// The message has a property that the broker sets itself or must not store.
     pub(crate) has_reserved_property: bool,
 }
 
-/// What was seen in the last messages of a connection. A producer repeats its properties, but for a
-/// few values.
+/// Caches the scan results of a connection's latest messages, by property layout. A producer
+/// repeats the same properties in each message, except for a few values.
 #[derive(Debug, Default)]
 pub(crate) struct MessagePropertyScanCache([(Option<NonZeroU32>, ScannedMessageProperties); 4]);
 
 impl MessagePropertyScanCache {
-    /// [`scan`], unless the properties have a known layout, see `SendHeader::append_properties`.
+    /// Like [`scan`], but returns the cached result if `layout` is known. See
+    /// `SendHeader::append_properties` for layouts.
     pub(crate) fn scan(
         &mut self,
         layout: Option<NonZeroU32>,
         bytes: &[u8],
     ) -> ScannedMessageProperties {
-        let Some(number) = layout else {
+        let Some(layout_id) = layout else {
             return scan(bytes);
         };
-        let slots = self.0.len();
-        let (known, seen) = &mut self.0[number.get() as usize % slots];
-        if *known != layout {
-            (*known, *seen) = (layout, scan(bytes));
+
+        let slot_count = self.0.len();
+        let (cached_layout, scanned) = &mut self.0[layout_id.get() as usize % slot_count];
+        if *cached_layout != layout {
+            (*cached_layout, *scanned) = (layout, scan(bytes));
         }
+
         debug_assert_eq!(
-            *seen,
+            *scanned,
             scan(bytes),
-            "only places may follow from values that change"
+            "a value that varies within a layout may affect only the byte ranges"
         );
-        seen.clone()
+        scanned.clone()
     }
 }
 
-/// Looks at the properties. What it says of UNIQ_KEY, KEYS and TAGS must follow from their places
-/// alone, see [`MessagePropertyScanCache`].
+/// Finds the properties that the broker acts on, in one pass.
+///
+/// The result for UNIQ_KEY, KEYS and TAGS must depend only on their positions and not on their
+/// values, because [`MessagePropertyScanCache`] reuses it for other values.
 pub(crate) fn scan(bytes: &[u8]) -> ScannedMessageProperties {
-    let mut seen = ScannedMessageProperties::default();
-    let mut at = 0;
-    while at < bytes.len() {
-        let name_end = next_separator(bytes, at);
-        let mut end = name_end;
-        while bytes.get(end) == Some(&NAME_VALUE_SEPARATOR) {
-            end = next_separator(bytes, end + 1);
+    let mut scanned = ScannedMessageProperties::default();
+    let mut name_start = 0;
+
+    while name_start < bytes.len() {
+        // An entry ends at the next property separator. Its value may contain name-value
+        // separators.
+        let name_end = next_separator(bytes, name_start);
+        let mut entry_end = name_end;
+        while bytes.get(entry_end) == Some(&NAME_VALUE_SEPARATOR) {
+            entry_end = next_separator(bytes, entry_end + 1);
         }
-        if name_end < end {
-            let place = name_end + 1..end;
-            let value = &bytes[place.clone()];
-            match &bytes[at..name_end] {
-                b"TAGS" => seen.tags = place,
-                b"KEYS" => seen.keys = place,
-                b"UNIQ_KEY" => seen.unique_key = place,
-                b"WAIT" => seen.skips_store_wait = value == b"false",
+
+        if name_end < entry_end {
+            let value_range = name_end + 1..entry_end;
+            let value = &bytes[value_range.clone()];
+            match &bytes[name_start..name_end] {
+                b"TAGS" => scanned.tags = value_range,
+                b"KEYS" => scanned.keys = value_range,
+                b"UNIQ_KEY" => scanned.unique_key = value_range,
+                b"WAIT" => scanned.skips_store_wait = value == b"false",
                 b"DELAY" => {
-                    let level = std::str::from_utf8(value).unwrap_or_default();
-                    let level = level.trim().parse();
+                    let level = std::str::from_utf8(value)
+                        .unwrap_or_default()
+                        .trim()
+                        .parse();
                     // Upstream drops a property without a value.
-                    seen.has_invalid_delay = level.is_err() && !value.is_empty();
-                    seen.delay_level = level.unwrap_or(0);
+                    scanned.has_invalid_delay = level.is_err() && !value.is_empty();
+                    scanned.delay_level = level.unwrap_or(0);
                 }
                 b"_SYS_MSG_PRIORITY_" => {
-                    // As upstream (`Message.getPriority`), what is not a number is no priority.
+                    // As in upstream's `Message.getPriority`, a non-numeric value means no
+                    // priority.
                     let priority = std::str::from_utf8(value).unwrap_or_default();
-                    seen.priority = priority.parse().ok();
+                    scanned.priority = priority.parse().ok();
                 }
-                b"INNER_MULTI_DISPATCH" => seen.is_multi_dispatch = true,
-                b"TRAN_MSG" => seen.is_transactional = value.eq_ignore_ascii_case(b"true"),
+                b"INNER_MULTI_DISPATCH" => scanned.is_multi_dispatch = true,
+                b"TRAN_MSG" => scanned.is_transactional = value.eq_ignore_ascii_case(b"true"),
                 b"TIMER_DELIVER_MS" | b"TIMER_DELAY_SEC" | b"TIMER_DELAY_MS" => {
-                    seen.has_delivery_time = true
+                    scanned.has_delivery_time = true
                 }
                 name => {
-                    seen.has_reserved_property |=
-                        OWNED_BY_BROKER.iter().any(|own| own.as_bytes() == name)
+                    scanned.has_reserved_property |= OWNED_BY_BROKER
+                        .iter()
+                        .any(|reserved| reserved.as_bytes() == name)
                 }
             }
         }
-        at = end + 1;
+
+        name_start = entry_end + 1;
     }
-    seen
+    scanned
 }
 
 /// Properties that only the broker may set, or that must not be stored.
@@ -140,12 +155,13 @@ pub(crate) fn has_broker_properties(properties: &[u8]) -> bool {
         .any(|name| find_property(properties, name).is_some())
 }
 
-/// Removes the broker's bookkeeping from a client's message. Having it is no error, because clients
-/// send consumed messages again with all their properties.
+/// Removes the broker's own properties from a client's message. Their presence is not an error,
+/// because clients resend consumed messages with all their properties.
 ///
 /// # Errors
 ///
-/// The message is a recall marker, which would otherwise be delivered as an ordinary message.
+/// Fails if the message is a recall marker, which would otherwise be delivered as an ordinary
+/// message.
 pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), RequestError> {
     if find_property(properties, TIMER_DEL_UNIQKEY).is_some() {
         return Err(RequestError::new(
@@ -157,12 +173,14 @@ pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), Re
     Ok(())
 }
 
-/// Whether a message with a delay level has waited already. Consumers get it with its level.
+/// Whether a message with a delay level has already been delayed. The level does not tell, because
+/// consumers receive the message with its level still set.
 pub(crate) fn has_waited(properties: &[u8]) -> bool {
     find_property(properties, property::REAL_TOPIC).is_some()
 }
 
-/// Whether a message has been a half message before. Consumers get it with `TRAN_MSG`.
+/// Whether a message has been a half message before. `TRAN_MSG` does not tell, because consumers
+/// receive the message with that property still set.
 pub(crate) fn was_half_message(properties: &[u8]) -> bool {
     has_waited(properties) || find_property(properties, property::TRANSACTION_ID).is_some()
 }
@@ -179,10 +197,10 @@ pub(crate) fn inheritable(batch: &[u8]) -> Vec<u8> {
     kept
 }
 
-/// Appends to `out` those of the `inherited` properties that are not among a message's `own`.
-pub(crate) fn inherit(out: &mut Vec<u8>, own: &[u8], inherited: &[u8]) {
-    let own: HashSet<&[u8]> = properties(own).map(|(name, _)| name).collect();
-    for (name, value) in properties(inherited).filter(|(name, _)| !own.contains(name)) {
+/// Appends to `out` the `inherited` properties that a message does not have in `own_properties`.
+pub(crate) fn inherit(out: &mut Vec<u8>, own_properties: &[u8], inherited: &[u8]) {
+    let own_names: HashSet<&[u8]> = properties(own_properties).map(|(name, _)| name).collect();
+    for (name, value) in properties(inherited).filter(|(name, _)| !own_names.contains(name)) {
         push_property(out, &String::from_utf8_lossy(name), value);
     }
 }
@@ -202,6 +220,7 @@ pub(crate) fn remove_properties(properties: &mut Vec<u8>, names: &[&str]) {
     }
 }
 
+/// Terminates the last property with a separator if it has none, so that more can be appended.
 pub(crate) fn close_properties(properties: &mut Vec<u8>) {
     if properties
         .last()

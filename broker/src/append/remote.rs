@@ -2,13 +2,13 @@
 
 use broker_core::delay::delivery::EscapeMessage;
 use broker_core::metadata::topic::perm;
-use protocol::body::TopicRouteData;
+use protocol::body::{QueueData, TopicRouteData};
 use protocol::constants::MASTER_ID;
 use protocol::header::SendMessageRequestHeaderV2;
 use protocol::message::{property, sys_flag};
 use protocol::{RemotingCommand, request_code};
 
-/// A master that takes messages of a topic.
+/// The master of another broker group that accepts writes to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RemoteEscapeDestination {
     pub(crate) broker_name: String,
@@ -16,35 +16,49 @@ pub(crate) struct RemoteEscapeDestination {
     queue_count: i32,
 }
 
-/// The masters of other groups that take messages of the topic. They are in the order of their
-/// names and begin with the first one behind this group, so that several groups without a master
-/// choose different ones.
+/// Returns the masters of other broker groups that accept writes to the topic of `route`.
+///
+/// The list is sorted by broker name, but starts at the first name after `own_name` and wraps
+/// around: group `b` gets `[c, d, a]`. That way, groups that have lost their masters do not all
+/// pick the same destination.
 pub(crate) fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<RemoteEscapeDestination> {
-    let mut found: Vec<RemoteEscapeDestination> = route
+    let mut masters: Vec<RemoteEscapeDestination> = route
         .queue_datas
         .iter()
         .filter(|queues| queues.broker_name != own_name)
-        .filter(|queues| perm::is_writable(queues.perm) && queues.write_queue_nums > 0)
-        .filter_map(|queues| {
-            let mut groups = route.broker_datas.iter();
-            let group = groups.find(|group| group.broker_name == queues.broker_name)?;
-            Some(RemoteEscapeDestination {
-                broker_name: queues.broker_name.clone(),
-                address: group.broker_addrs.get(&MASTER_ID)?.clone(),
-                queue_count: queues.write_queue_nums,
-            })
-        })
+        .filter_map(|queues| writable_master(route, queues))
         .collect();
-    found.sort_by(|a, b| a.broker_name.cmp(&b.broker_name));
-    let behind = found.partition_point(|one| *one.broker_name < *own_name);
-    found.rotate_left(behind);
-    found
+
+    masters.sort_by(|a, b| a.broker_name.cmp(&b.broker_name));
+    let first_after_own = masters.partition_point(|master| master.broker_name.as_str() < own_name);
+    masters.rotate_left(first_after_own);
+    masters
 }
 
-/// The send of this message to a master. Messages of one queue stay together.
+/// Returns the master of the broker group that hosts `queues`, or `None` if the queues are not
+/// writable or the group has no master.
+fn writable_master(route: &TopicRouteData, queues: &QueueData) -> Option<RemoteEscapeDestination> {
+    let is_writable = perm::is_writable(queues.perm) && queues.write_queue_nums > 0;
+    if !is_writable {
+        return None;
+    }
+
+    let group = route
+        .broker_datas
+        .iter()
+        .find(|group| group.broker_name == queues.broker_name)?;
+    Some(RemoteEscapeDestination {
+        broker_name: queues.broker_name.clone(),
+        address: group.broker_addrs.get(&MASTER_ID)?.clone(),
+        queue_count: queues.write_queue_nums,
+    })
+}
+
+/// Builds the request that sends `message` to `destination`. Messages from the same source queue go
+/// to the same queue there.
 pub(crate) fn request(
     message: &EscapeMessage<'_>,
-    to: &RemoteEscapeDestination,
+    destination: &RemoteEscapeDestination,
     inner_group: &str,
     max_reconsume_times: Option<i32>,
 ) -> RemotingCommand {
@@ -53,18 +67,19 @@ pub(crate) fn request(
         .property(property::PGROUP)
         .and_then(|group| std::str::from_utf8(group).ok())
         .unwrap_or(inner_group);
-    let transaction = if message.is_half_message {
+    let transaction_flag = if message.is_half_message {
         sys_flag::TRANSACTION_PREPARED
     } else {
         0
     };
+
     let header = SendMessageRequestHeaderV2 {
         producer_group: group.to_owned(),
         topic: message.topic.to_owned(),
         default_topic: String::new(),
-        default_topic_queue_nums: to.queue_count,
-        queue_id: message.queue_id.rem_euclid(to.queue_count),
-        sys_flag: record.sys_flag & !sys_flag::TRANSACTION_MASK | transaction,
+        default_topic_queue_nums: destination.queue_count,
+        queue_id: message.queue_id.rem_euclid(destination.queue_count),
+        sys_flag: (record.sys_flag & !sys_flag::TRANSACTION_MASK) | transaction_flag,
         born_timestamp: record.born_timestamp,
         flag: record.flag,
         properties: Some(String::from_utf8_lossy(&message.properties).into_owned()),
@@ -72,8 +87,9 @@ pub(crate) fn request(
         unit_mode: Some(false),
         max_reconsume_times,
         batch: Some(false),
-        broker_name: Some(to.broker_name.clone()),
+        broker_name: Some(destination.broker_name.clone()),
     };
+
     RemotingCommand::request(request_code::SEND_MESSAGE_V2)
         .for_physical_queue()
         .with_header(&header)
@@ -82,7 +98,7 @@ pub(crate) fn request(
 
 #[cfg(test)]
 mod tests {
-    use protocol::body::{BrokerData, QueueData};
+    use protocol::body::BrokerData;
 
     use super::*;
 

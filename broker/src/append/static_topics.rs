@@ -17,7 +17,8 @@ fn is_logical(field: Option<&str>) -> bool {
     field.is_none_or(|value| !value.eq_ignore_ascii_case("false"))
 }
 
-/// The physical queue that a request means. `field` is its value of [`LOGICAL_FIELD`].
+/// Returns the physical id of the queue that a request names. `field` is the request's value of
+/// [`LOGICAL_FIELD`].
 #[cold]
 pub(crate) fn physical_queue(
     mapping: &TopicQueueMappingDetail,
@@ -39,8 +40,8 @@ pub(crate) fn physical_queue(
     })
 }
 
-/// Puts the physical queue into the header of a send to a static topic. Returns the logical one,
-/// which the response must have.
+/// Replaces the logical queue id in the header of a send to a static topic with the physical id.
+/// Returns the logical id, which the response must carry, or `None` if nothing was translated.
 #[cold]
 pub(crate) fn translate_send(
     table: &TopicTable,
@@ -54,10 +55,12 @@ pub(crate) fn translate_send(
     if !is_logical(request.header.ext_get(LOGICAL_FIELD).as_deref()) {
         return Ok(None);
     }
-    let logical = match mapping.queues().next() {
+
+    // A negative id leaves the choice of the queue to the broker.
+    let logical_id = match mapping.queues().next() {
         Some((first, _)) if header.queue_id < 0 => first,
         _ => header.queue_id,
     };
-    header.queue_id = physical_queue(mapping, logical, None)?;
-    Ok(Some(logical))
+    header.queue_id = physical_queue(mapping, logical_id, None)?;
+    Ok(Some(logical_id))
 }

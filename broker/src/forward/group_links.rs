@@ -1,6 +1,8 @@
-//! Connections to the masters of other broker groups. Each client has its own for messages: on a
-//! shared connection, a client that a quota slows down would hold up the others. Only when
-//! the process has too many do further clients share one.
+//! Links to the masters of other broker groups.
+//!
+//! Each client has its own links for its messages, because on a shared connection a client that is
+//! throttled by a quota would hold up the others. Clients share a link only once the process has
+//! reached its limit of links.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,18 +16,21 @@ use tokio::time::Instant;
 use super::{MasterForwardingConnection, check_running, master_in, master_of, unavailable};
 use crate::request_error::RequestError;
 
-/// Attempts to reach a master, and the pause after each. gRPC clients repeat a send at once and
-/// only twice, so together these waits outlast an election.
+/// How often to try to reach a master. gRPC clients retry a send immediately and only twice, so the
+/// waits of all their tries together outlast an election.
 const ATTEMPTS: u32 = 5;
+/// The pause after each attempt to reach a master.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A link in use is compared with the route this often. That of a silent master stays open.
+/// How often a link in use is checked against the route. The check is needed because the link to an
+/// unresponsive master stays open.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Clients have one link of their own for every so many of `maxConnections`. A link is a connection
-/// of the other master, too.
+/// The pool allows one dedicated link per this many of `maxConnections`, because each link also
+/// takes up a connection of the other master.
 const CONNECTIONS_PER_LINK: usize = 4;
 
-/// Limits the links that the clients of this process have for themselves.
+/// Limits the dedicated links of this process's clients, and holds the links that the remaining
+/// clients share.
 pub(crate) struct GroupLinkPool {
     permits: Arc<Semaphore>,
     shared: MasterConnectionsByBrokerName,
@@ -58,11 +63,11 @@ impl MasterConnectionsByBrokerName {
         }
     }
 
-    /// An open link to the master of a group that has this topic.
+    /// Returns an open link to the master of `group`, which it finds in the route of `topic`.
     ///
     /// # Errors
     ///
-    /// `SERVICE_NOT_AVAILABLE` if there is none within half a second.
+    /// `SERVICE_NOT_AVAILABLE` if the master cannot be reached within half a second.
     pub(crate) async fn get(
         &self,
         broker: &Arc<BrokerState>,
@@ -74,6 +79,7 @@ impl MasterConnectionsByBrokerName {
             if let Some(link) = self.current(broker, topic, group) {
                 return Ok(link);
             }
+
             let route = broker.routes.recent_route(topic, PAUSE).await;
             if let Some(address) = route.and_then(|(route, _)| master_in(&route, group)) {
                 let link = self.link_to(broker, group, address);
@@ -83,13 +89,14 @@ impl MasterConnectionsByBrokerName {
             }
             tokio::time::sleep(PAUSE).await;
         }
+
         Err(unavailable(&format!(
             "this belongs to the broker group {group}, whose master cannot be reached"
         )))
     }
 
-    /// The link to this address, which may not be connected yet. Calls at the same time get the
-    /// same one.
+    /// Returns the link to this address, which may not be connected yet. Concurrent calls get the
+    /// same link.
     fn link_to(
         &self,
         broker: &BrokerState,
@@ -98,29 +105,34 @@ impl MasterConnectionsByBrokerName {
     ) -> Arc<MasterForwardingConnection> {
         let mut links = self.links.lock();
         let is_usable = |link: &Arc<MasterForwardingConnection>| {
+            let is_connecting = || link.connection.get().is_none();
             link.address == address
                 && !link.graceful_close_signal.is_cancelled()
-                && (link.connection.get().is_none() || link.connection().is_some())
+                && (is_connecting() || link.connection().is_some())
         };
-        let known = links.remove(group).map(|(link, _)| link).filter(is_usable);
-        let link = known.unwrap_or_else(|| {
-            // In term 0, a former master at this address passes the request on.
-            let new = |address| MasterForwardingConnection::new(broker, group, 0, address);
+        let existing_link = links.remove(group).map(|(link, _)| link).filter(is_usable);
+
+        let link = existing_link.unwrap_or_else(|| {
+            // With term 0, a former master at this address forwards the request to its successor.
+            let new_link = |address| MasterForwardingConnection::new(broker, group, 0, address);
             let Some(pool) = &self.pool else {
-                return new(address);
+                return new_link(address);
             };
             let Ok(permit) = Arc::clone(&pool.permits).try_acquire_owned() else {
                 return pool.shared.link_to(broker, group, address);
             };
-            let link = new(address);
+            let link = new_link(address);
             link.permit.get_or_init(|| permit);
             link
         });
+
         links.insert(group.to_owned(), (Arc::clone(&link), Instant::now()));
         link
     }
 
-    /// It does not wait for the name servers, so that sends go on without them.
+    /// Returns the existing link to `group` if it is open, and checks it against the route now and
+    /// then. That check runs in the background, so that sends continue while the name servers are
+    /// down.
     fn current(
         &self,
         broker: &Arc<BrokerState>,
@@ -128,12 +140,13 @@ impl MasterConnectionsByBrokerName {
         group: &str,
     ) -> Option<Arc<MasterForwardingConnection>> {
         let mut links = self.links.lock();
-        let (link, checked) = links.get_mut(group)?;
+        let (link, checked_at) = links.get_mut(group)?;
         if link.graceful_close_signal.is_cancelled() || link.connection().is_none() {
             return None;
         }
-        if checked.elapsed() >= ROUTE_CHECK_INTERVAL {
-            *checked = Instant::now();
+
+        if checked_at.elapsed() >= ROUTE_CHECK_INTERVAL {
+            *checked_at = Instant::now();
             let broker = Arc::clone(broker);
             let link = Arc::clone(link);
             let topic = topic.to_owned();

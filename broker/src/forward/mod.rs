@@ -1,15 +1,16 @@
 //! Requests that one broker passes on to another.
 //!
 //! Stock clients keep the address of a former master for up to 30 s. So a member that is not master
-//! forwards what only the master serves, and holds it while there is none. Each client gets a
-//! [`MasterForwardingConnection`] of its own, which keeps the order of its requests and carries the master's
-//! requests back. A request is forwarded once and never repeated.
+//! forwards the requests that only the master serves, and holds them while there is no master. Each
+//! client gets its own [`MasterForwardingConnection`], which keeps the order of its requests and
+//! carries the master's requests back to it. A request is forwarded once and never retried.
 //!
-//! A oneway request is forwarded as such, because a master makes it wait where it refuses others.
-//! A `FORWARDING_BARRIER` follows it, whose response shows that the master has read it.
+//! A oneway request is forwarded as a oneway request, because a master delays such a request in
+//! situations where it would reject others. A `FORWARDING_BARRIER` follows, whose response shows
+//! that the master has read the request.
 //!
-//! A forwarded request names the term in which its receiver was master. The receiver passes it on
-//! only if it knows a later term, so no request goes round in a circle.
+//! A forwarded request names the term in which its receiver was master. The receiver forwards it
+//! again only if it knows a later term, so a request cannot loop.
 
 mod group_links;
 
@@ -35,86 +36,105 @@ pub(crate) use self::group_links::{GroupLinkPool, MasterConnectionsByBrokerName}
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
-/// How long the master of another group has for its response.
+/// How long the master of another group has to respond.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
-/// Marks a request that comes from another broker group: it goes no further.
+/// The ext field that marks a request from another broker group, which is not forwarded again.
 pub(crate) const FORWARDED: &str = "passedOn";
 /// The bit of a header's flag that marks a request from a [`MasterForwardingConnection`]. Upstream uses bits 0 and
 /// 1, and ignores the others.
 pub(crate) const FLAG_FORWARDED: i32 = 1 << 8;
-/// The ext field of such a request with the term in which its receiver was master.
+/// The ext field of a forwarded request that has the term in which its receiver was master.
 pub(crate) const MASTER_TERM: &str = "masterTerm";
-/// The ext fields with the names of the group that it is meant for. Routes may span clusters, so a
-/// request for another group names no cluster.
+/// The ext field of a forwarded request that names the broker group it is meant for.
 const TARGET_GROUP: &str = "targetBrokerName";
+/// The ext field that names the cluster of the [`TARGET_GROUP`]. Routes may span clusters, so a
+/// request for another group omits it.
 const TARGET_CLUSTER: &str = "targetClusterName";
 
-/// A held request is looked at again after a quarter of its wait so far, within these limits.
+/// A held request is reconsidered after a quarter of its wait so far, clamped between this and
+/// [`MAX_HOLD_STEP`].
 const MIN_HOLD_STEP: Duration = Duration::from_millis(1);
 const MAX_HOLD_STEP: Duration = Duration::from_millis(50);
 /// Requests of a client that follow each other within this time share one [`max_hold`]. Otherwise
-/// each of a long queue would wait in turn.
+/// every request in a long queue would wait for the full time, one after the other.
 const HOLD_GAP: Duration = Duration::from_millis(500);
 /// A planned change of the master usually takes less than this.
 const HANDOVER_TIME: Duration = Duration::from_millis(500);
 /// A dledger leader gives up a transfer after this time, with the default election timeout.
 const MAX_TRANSFER_TIME: Duration = Duration::from_millis(1_500);
-/// How long the master has for a response. Its longest wait is 12 s, for a reply to a producer.
+/// How long the master has to respond. It waits at most 12 s itself, for a reply to a producer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for a pull or a pop, which may ask to wait for 120 s.
+/// How long the master has to respond to a pull or a pop, which may ask to wait for 120 s.
 const POLL_TIMEOUT: Duration = Duration::from_secs(130);
-/// With this many bytes of oneway requests that the master has not read, further ones wait. They
-/// fit into its socket buffer; TCP would close a link whose peer accepts nothing for long.
+/// Once the master has this many unread bytes of oneway requests, further ones wait. This amount
+/// fits into its socket buffer; TCP would close a link whose peer accepts nothing for a long time.
 const MAX_UNREAD_ONEWAY_BYTES: usize = 32 << 10;
-/// Stock clients ask for routes every 30 s. After this time none has the former master's address.
+/// Stock clients refresh their routes every 30 s, so after this time none of them has the former
+/// master's address.
 const ROUTE_REFRESH: Duration = Duration::from_secs(35);
-/// A broker that stops forwards for at most this many times `shutdownDrainMs`: 32 s by default.
+/// A stopping broker keeps forwarding for at most this many times `shutdownDrainMs`: 32 s by
+/// default.
 const DRAINS_OF_FORWARDING: u32 = 16;
-/// Interval in which it looks whether clients still use it.
+/// How often a stopping broker checks whether clients still use it.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// When a request goes to the master of a group that elects it.
+/// Says when a request is forwarded to the master, in a group that elects its master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForwardToMasterPolicy {
-    /// Only the master serves it.
+    /// Only the master serves the request.
     Always,
-    /// The same, and a slave with a fixed role forwards it, too.
+    /// Like `Always`, and a slave with a fixed role forwards the request too.
     AlsoWithFixedRoles,
-    /// Like `Always`, but it changes nothing that a master has to hand over.
+    /// Like `Always`, but the request changes no state that a master has to hand over.
     Read,
-    /// A slave serves it itself while it cannot reach a master.
+    /// A slave serves the request itself while it cannot reach a master.
     IfReachable,
-    /// The same, but it first waits as long as a planned change of the master takes.
+    /// Like `IfReachable`, but the slave first waits as long as a planned change of the master
+    /// takes.
     AfterHandover,
-    /// A slave serves it from its own log, unless that may not be a part of the master's. It
-    /// refuses while that log is still filling.
+    /// The request is forwarded only while the broker's role is undecided, when its log may have
+    /// diverged from the master's. A slave serves it from its own log, but rejects it while the
+    /// initial copy of that log is in progress.
     IfUndecided,
+}
+
+impl ForwardToMasterPolicy {
+    /// Whether a request with this policy goes to the master, if it reaches a broker in `role`.
+    /// `is_elected` says whether the group elects its master.
+    #[inline]
+    fn applies_to(self, role: &ReplicaRoleAndMasterInfo, is_elected: bool) -> bool {
+        match self {
+            Self::AlsoWithFixedRoles => is_elected || master_address(role).is_some(),
+            Self::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
+            _ => is_elected,
+        }
+    }
 }
 
 /// What happens to a request.
 pub(crate) enum ForwardToMasterDecision {
     /// This broker serves it, or refuses it if it cannot.
     Local,
-    /// Decide again after this time. Later requests of the client must wait behind it.
+    /// Decide again after this time. The client's later requests must not overtake this one.
     Hold(Duration),
     Forward(Arc<MasterForwardingConnection>),
     Refuse(RequestError),
 }
 
-/// Gets a request of the master to a client, with the connection for the response.
+/// Receives a request that the master sends to a client, with the connection for the response.
 pub(crate) type MasterToClientRequestHandler =
     Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync>;
 
 /// The client for which requests are forwarded.
 pub(crate) trait ForwardedRequestOrigin {
-    /// Its id in the tables of clients.
+    /// The client's id in the broker's client tables.
     fn id(&self) -> u64;
 
-    /// Makes the receiver of the master's requests to the client.
+    /// Creates the handler for the requests that the master sends to this client.
     fn request_handler(&self) -> MasterToClientRequestHandler;
 }
 
-/// Decides about the requests of one client.
+/// Decides which requests of one client are forwarded to the master, and owns the client's link.
 #[derive(Default)]
 pub(crate) struct PerClientMasterForwarder {
     master_connection: Option<Arc<MasterForwardingConnection>>,
@@ -132,7 +152,9 @@ impl PerClientMasterForwarder {
         is_serving_master(broker) && self.master_connection.is_none()
     }
 
-    /// `sender_term` is the [`MASTER_TERM`] of a request that was forwarded already.
+    /// Decides whether to serve, hold, forward or reject a request.
+    ///
+    /// `sender_term` is the request's [`MASTER_TERM`], if it has been forwarded before.
     pub(crate) fn decide(
         &mut self,
         broker: &BrokerState,
@@ -143,67 +165,41 @@ impl PerClientMasterForwarder {
         let role = broker.node.role.current();
         let now = Instant::now();
         let is_elected = broker.node.elects_master();
-        let is_filling = role.role == ReplicaRole::Slave && broker.metadata_sync.is_initial_copy();
-        if is_elected && is_filling && policy == ForwardToMasterPolicy::IfUndecided {
-            // After a response of the master, this slave's own would seem to go back.
-            let refuse =
-                || ForwardToMasterDecision::Refuse(unavailable("this broker is catching up"));
-            let delay = self.hold_within(max_hold(broker) / 4, now);
-            return delay.map_or_else(refuse, ForwardToMasterDecision::Hold);
+        let is_copying_log =
+            role.role == ReplicaRole::Slave && broker.metadata_sync.is_initial_copy();
+
+        // After a response from the master, a response from this slave's incomplete log would look
+        // like a step back.
+        if is_elected && is_copying_log && policy == ForwardToMasterPolicy::IfUndecided {
+            return match self.hold_within(max_hold(broker) / 4, now) {
+                Some(delay) => ForwardToMasterDecision::Hold(delay),
+                None => ForwardToMasterDecision::Refuse(unavailable("this broker is catching up")),
+            };
         }
-        let applies = match policy {
-            ForwardToMasterPolicy::AlsoWithFixedRoles => {
-                is_elected || master_address(&role).is_some()
-            }
-            ForwardToMasterPolicy::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
-            _ => is_elected,
-        };
-        if !applies || !can_name_clients(broker) {
+        if !policy.applies_to(&role, is_elected) || !can_name_clients(broker) {
             return ForwardToMasterDecision::Local;
         }
-        let master = master_address(&role)
-            .filter(|_| sender_term.is_none_or(|term| term < role.term))
-            .filter(|address| *address != broker.node.address_for_brokers());
-        let is_outdated = |link: &Arc<MasterForwardingConnection>| {
-            (link.master_term, Some(&*link.address)) != (role.term, master)
-        };
-        if let Some(link) = self.master_connection.clone().filter(is_outdated) {
-            let unanswered = link.unanswered_requests();
-            if unanswered < std::mem::replace(&mut self.old_master_pending_responses, unanswered) {
-                self.first_and_last_request_held_at = None;
-            }
-            if unanswered > 0
-                && let Some(delay) = self.hold_within(max_hold_for_order(broker), now)
-            {
-                return ForwardToMasterDecision::Hold(delay);
-            }
-            link.superseded_signal.cancel();
-            self.close();
+
+        let master = forwarding_target(broker, &role, sender_term);
+        if let Some(delay) = self.retire_outdated_link(broker, role.term, master, now) {
+            return ForwardToMasterDecision::Hold(delay);
         }
+
         if role.role == ReplicaRole::Master {
-            // It is about to hand over.
-            let waits = !is_serving_master(broker)
-                && !broker.clients.forwarding.is_last_master()
-                && matches!(
-                    policy,
-                    ForwardToMasterPolicy::Always | ForwardToMasterPolicy::AlsoWithFixedRoles
-                );
-            let delay = waits.then(|| self.hold(broker)).flatten();
-            return delay.map_or(
-                ForwardToMasterDecision::Local,
-                ForwardToMasterDecision::Hold,
-            );
+            return self.decide_as_master(broker, policy);
         }
         if let Err(refused) = check_running(broker, now) {
             return ForwardToMasterDecision::Refuse(refused);
         }
+
         let mut is_connecting = false;
         if let Some(address) = master {
             let link = self.master_connection.get_or_insert_with(|| {
                 MasterForwardingConnection::open(broker, client, role.term, address.to_owned())
             });
             if link.connection().is_some() {
-                (self.first_and_last_request_held_at, self.last_forwarded_at) = (None, Some(now));
+                self.first_and_last_request_held_at = None;
+                self.last_forwarded_at = Some(now);
                 return ForwardToMasterDecision::Forward(Arc::clone(link));
             }
             is_connecting = link.connection.get().is_none();
@@ -211,18 +207,22 @@ impl PerClientMasterForwarder {
                 self.close();
             }
         }
-        let can_serve = matches!(
+
+        // No link is open: hold the request, and then serve it here or reject it.
+        let slave_may_serve = matches!(
             policy,
             ForwardToMasterPolicy::IfReachable | ForwardToMasterPolicy::AfterHandover
-        ) && role.role == ReplicaRole::Slave
-            && !is_filling;
+        );
+        let can_serve = slave_may_serve && role.role == ReplicaRole::Slave && !is_copying_log;
         if policy == ForwardToMasterPolicy::AfterHandover
             && let Some(delay) = self.hold_within(HANDOVER_TIME, now)
         {
             return ForwardToMasterDecision::Hold(delay);
         }
-        let waits = is_connecting || is_elected && !can_serve;
-        match waits.then(|| self.hold(broker)).flatten() {
+
+        let should_wait = is_connecting || (is_elected && !can_serve);
+        let hold_delay = if should_wait { self.hold(broker) } else { None };
+        match hold_delay {
             Some(delay) => ForwardToMasterDecision::Hold(delay),
             None if can_serve => ForwardToMasterDecision::Local,
             None if is_elected => ForwardToMasterDecision::Refuse(unavailable(
@@ -235,28 +235,92 @@ impl PerClientMasterForwarder {
         }
     }
 
+    /// Closes the link unless it leads to `master` in `term`.
+    ///
+    /// To keep the client's requests in order, it first waits a while for the responses that the
+    /// former master still owes. Meanwhile it returns how long to hold the current request.
+    #[inline]
+    fn retire_outdated_link(
+        &mut self,
+        broker: &BrokerState,
+        term: u64,
+        master: Option<&str>,
+        now: Instant,
+    ) -> Option<Duration> {
+        let link = self.master_connection.clone()?;
+        if link.master_term == term && Some(&*link.address) == master {
+            return None;
+        }
+
+        // Each response from the former master restarts the wait.
+        let unanswered = link.unanswered_requests();
+        if unanswered < self.old_master_pending_responses {
+            self.first_and_last_request_held_at = None;
+        }
+        self.old_master_pending_responses = unanswered;
+
+        if unanswered > 0
+            && let Some(delay) = self.hold_within(max_hold_for_order(broker), now)
+        {
+            return Some(delay);
+        }
+
+        link.superseded_signal.cancel();
+        self.close();
+        None
+    }
+
+    /// Decides for a broker that is master. It serves the request, unless it is about to hand over
+    /// and the request should wait for its successor.
+    #[inline]
+    fn decide_as_master(
+        &mut self,
+        broker: &BrokerState,
+        policy: ForwardToMasterPolicy,
+    ) -> ForwardToMasterDecision {
+        let is_handing_over =
+            !is_serving_master(broker) && !broker.clients.forwarding.is_last_master();
+        let changes_state = matches!(
+            policy,
+            ForwardToMasterPolicy::Always | ForwardToMasterPolicy::AlsoWithFixedRoles
+        );
+
+        if is_handing_over
+            && changes_state
+            && let Some(delay) = self.hold(broker)
+        {
+            return ForwardToMasterDecision::Hold(delay);
+        }
+        ForwardToMasterDecision::Local
+    }
+
     /// The time until the next attempt for a request that cannot be served now; `None` if the
     /// client has waited long enough.
     pub(crate) fn hold(&mut self, broker: &BrokerState) -> Option<Duration> {
         self.hold_within(max_hold(broker), Instant::now())
     }
 
-    /// The same for a oneway send. Its producer would not learn of a refusal, so it waits until
-    /// clients have found another broker.
+    /// Like [`Self::hold`], for a oneway send. Its producer would not learn of a rejection, so the
+    /// request may wait until clients have found another broker.
     pub(crate) fn hold_oneway_send(&mut self) -> Option<Duration> {
         self.hold_within(ROUTE_REFRESH, Instant::now())
     }
 
-    /// The same for an offset commit or an unlock after [`prepare_transfer`].
+    /// Like [`Self::hold`], for an offset commit or an unlock after [`prepare_transfer`].
     pub(crate) fn hold_commit(&mut self, broker: &BrokerState) -> Option<Duration> {
         let term = broker.node.role.current().term;
         let is_transferring = broker
             .clients
             .forwarding
             .is_transferring(term, Instant::now());
-        is_transferring.then(|| self.hold(broker)).flatten()
+        if is_transferring {
+            self.hold(broker)
+        } else {
+            None
+        }
     }
 
+    /// Returns the time until the next attempt, or `None` once the current wait has lasted `limit`.
     fn hold_within(&mut self, limit: Duration, now: Instant) -> Option<Duration> {
         let current = self
             .first_and_last_request_held_at
@@ -267,16 +331,17 @@ impl PerClientMasterForwarder {
         (waited < limit).then(|| (waited / 4).clamp(MIN_HOLD_STEP, MAX_HOLD_STEP))
     }
 
-    /// After a heartbeat of the client: renews its registration at the master, or closes the link
-    /// if the client does not use it any more.
+    /// Call this after a heartbeat of the client. It renews the client's registration at the
+    /// master, or closes the link if the client no longer uses it.
     pub(crate) fn renew(&mut self, broker: &BrokerState, client: &impl ForwardedRequestOrigin) {
-        if self
+        let is_unused = self
             .last_forwarded_at
-            .take_if(|last| last.elapsed() > ROUTE_REFRESH)
-            .is_some()
-        {
+            .is_some_and(|last| last.elapsed() > ROUTE_REFRESH);
+        if is_unused {
+            self.last_forwarded_at = None;
             self.close();
         }
+
         if let Some(link) = &self.master_connection
             && let Some(connection) = link.connection()
             && let Some(heartbeat) = link_heartbeat(broker, client.id())
@@ -321,13 +386,13 @@ fn max_hold(broker: &BrokerState) -> Duration {
     broker.node.settings.election_timeout.duration()
 }
 
-/// Longest wait for the next response of a former master, before requests go to the next one.
+/// How long to wait for the next response of a former master, before requests go to its successor.
 fn max_hold_for_order(broker: &BrokerState) -> Duration {
     max_hold(broker) / 2
 }
 
-/// A process that has not run for this long finds requests in its sockets that their producers have
-/// given up, and repeated elsewhere.
+/// How long the process may be paused before the requests in its sockets are stale: their producers
+/// have given up on them and retried elsewhere.
 pub(crate) fn freeze_timeout(broker: &BrokerState) -> Duration {
     max_hold(broker) * 3 / 2
 }
@@ -338,7 +403,7 @@ pub(crate) fn is_serving_master(broker: &BrokerState) -> bool {
     broker.node.is_master() && broker.node.phase() == BrokerLifecyclePhase::Running
 }
 
-/// Before a dledger leader hands over: logs the offsets, and holds later commits for the next
+/// Prepares a dledger leader to hand over: logs the offsets, and holds later commits for the next
 /// leader. Blocks.
 pub(crate) fn prepare_transfer(broker: &BrokerState) {
     let role = broker.node.role.current();
@@ -364,12 +429,13 @@ pub(crate) fn check_target(
     broker: &BrokerState,
     request: &RemotingRequestView<'_>,
 ) -> Result<(), RequestError> {
-    let differs = |field, own: &str| {
+    let differs = |field, own_name: &str| {
         request
             .header
             .ext_get(field)
-            .is_some_and(|named| named != own)
+            .is_some_and(|target_name| target_name != own_name)
     };
+
     let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     if differs(TARGET_GROUP, broker.node.name()) || differs(TARGET_CLUSTER, cluster) {
         return Err(unavailable(
@@ -386,25 +452,43 @@ fn check_running(broker: &BrokerState, now: Instant) -> Result<(), RequestError>
         return Err(unavailable("this broker stops"));
     }
     if forwarding.was_frozen(now) {
-        // Its client may have repeated it long ago, and sent newer ones.
+        // The client may have retried this request long ago, and sent newer ones since.
         return Err(unavailable("this broker was not running for a while"));
     }
     Ok(())
 }
 
+/// Returns the master's address, unless this broker is the master itself.
 fn master_address(role: &ReplicaRoleAndMasterInfo) -> Option<&str> {
-    let address = role.master.address.as_deref();
-    address.filter(|_| role.role != ReplicaRole::Master)
+    if role.role == ReplicaRole::Master {
+        return None;
+    }
+    role.master.address.as_deref()
 }
 
-/// With access control, a master believes only a broker that signs.
+/// Returns the address to which a request may be forwarded. To prevent loops, a request that was
+/// already forwarded in `sender_term` goes only to the master of a later term.
+#[inline]
+fn forwarding_target<'a>(
+    broker: &BrokerState,
+    role: &'a ReplicaRoleAndMasterInfo,
+    sender_term: Option<u64>,
+) -> Option<&'a str> {
+    if sender_term.is_some_and(|term| term >= role.term) {
+        return None;
+    }
+    master_address(role).filter(|address| *address != broker.node.address_for_brokers())
+}
+
+/// Whether this broker can forward requests on behalf of its clients. With access control, a master
+/// trusts only a broker that signs its requests.
 fn can_name_clients(broker: &BrokerState) -> bool {
     let settings = &broker.node.settings;
     settings.inner_client_credentials.is_some()
-        || broker.node.acl.is_none() && !settings.raw_config.authentication_enabled
+        || (broker.node.acl.is_none() && !settings.raw_config.authentication_enabled)
 }
 
-/// The refusal of a request that has changed nothing.
+/// The error for a request that was rejected without having any effect.
 fn unavailable(why: &str) -> RequestError {
     let remark = format!("service not available now: {why}");
     RequestError::new(response_code::SERVICE_NOT_AVAILABLE, remark)
@@ -416,14 +500,18 @@ fn outcome_unknown(why: impl std::fmt::Display) -> RequestError {
     ))
 }
 
-/// The heartbeat with which the master can ask this client for transactions and bring it replies.
-/// Consumers send their own to all members, unless a lent address has led them here instead.
-fn link_heartbeat(broker: &BrokerState, client: u64) -> Option<RemotingCommand> {
-    let consumers = broker.clients.consumers.of_second_connection(client);
-    let (info, groups) = match broker.clients.producers.of_connection(client) {
+/// Builds the heartbeat that registers a client at the master, so that the master can send it
+/// transaction checks and replies.
+///
+/// Consumers send their own heartbeats to all members. They are included only if a lent address has
+/// led them to this broker instead.
+fn link_heartbeat(broker: &BrokerState, client_id: u64) -> Option<RemotingCommand> {
+    let consumers = broker.clients.consumers.of_second_connection(client_id);
+    let (info, groups) = match broker.clients.producers.of_connection(client_id) {
         Some(producers) => producers,
         None => (consumers.first()?.0.clone(), Vec::new()),
     };
+
     let producer = |group_name| ProducerData { group_name };
     let heartbeat = HeartbeatData {
         client_id: info.client_id.to_string(),
@@ -431,6 +519,7 @@ fn link_heartbeat(broker: &BrokerState, client: u64) -> Option<RemotingCommand> 
         consumer_data_set: consumers.into_iter().map(|(_, data)| data).collect(),
         ..HeartbeatData::default()
     };
+
     let request = RemotingCommand {
         language: info.language,
         version: info.version,
@@ -447,23 +536,24 @@ pub(crate) struct MasterForwardingConnection {
     broker_name: String,
     cluster: Option<String>,
     address: String,
-    /// It owns the connection.
+    /// The remoting client that owns the connection.
     client: RemotingClient,
-    /// Empty while it is opened; `None` if that has failed.
+    /// Unset while the connection is being opened, and `None` if that has failed.
     connection: OnceLock<Option<Arc<Connection>>>,
     /// Requests without a response, other than polls.
     in_flight_requests: AtomicUsize,
-    /// The oneway requests that no barrier has confirmed yet. While this is not 0, a task runs
-    /// [`Self::confirm_oneway_requests`].
+    /// The size of the oneway requests that no barrier has confirmed yet. While this is not 0, a
+    /// task runs [`Self::confirm_oneway_requests`].
     unread_oneway_bytes: AtomicUsize,
     graceful_close_signal: CancellationToken,
-    /// Newer requests take another way, so none of this link may be acknowledged any more.
+    /// Cancelled when newer requests take another path. From then on, no request on this link may
+    /// be acknowledged.
     superseded_signal: CancellationToken,
-    /// Set if it counts in the [`GroupLinkPool`].
+    /// Set if this link counts against the limit of the [`GroupLinkPool`].
     permit: OnceLock<OwnedSemaphorePermit>,
     /// Counts the socket among the descriptors of clients.
     descriptor_permit: Option<ClientPermit>,
-    /// Calls at the same time share one attempt to connect.
+    /// Makes concurrent calls share one attempt to connect.
     connect_lock: tokio::sync::Mutex<()>,
 }
 
@@ -487,7 +577,8 @@ impl MasterForwardingConnection {
         })
     }
 
-    /// A link over which the master can reach the client, too. It connects in the background.
+    /// Creates a link over which the master can also reach the client. It connects in the
+    /// background.
     fn open(
         broker: &BrokerState,
         client: &impl ForwardedRequestOrigin,
@@ -506,9 +597,9 @@ impl MasterForwardingConnection {
         link
     }
 
-    /// Opens the connection, with `first` as its first request. Returns whether that has worked.
-    async fn connect(&self, first: Option<RemotingCommand>) -> bool {
-        let _turn = self.connect_lock.lock().await;
+    /// Opens the connection and sends `first_request`, if any. Returns whether it has connected.
+    async fn connect(&self, first_request: Option<RemotingCommand>) -> bool {
+        let _connect_guard = self.connect_lock.lock().await;
         if let Some(outcome) = self.connection.get() {
             return outcome.is_some();
         }
@@ -524,12 +615,13 @@ impl MasterForwardingConnection {
         let connection = connected
             .inspect_err(|error| tracing::debug!(%error, "cannot forward to the master"))
             .ok();
-        if let Some((connection, first)) = connection.as_ref().zip(first) {
-            connection.oneway(self.addressed(first));
+        if let Some((connection, first_request)) = connection.as_ref().zip(first_request) {
+            connection.oneway(self.addressed(first_request));
         }
         self.connection.get_or_init(|| connection).is_some()
     }
 
+    /// Adds the names of the broker group and the cluster that the request is meant for.
     fn addressed(&self, request: RemotingCommand) -> RemotingCommand {
         let request = request.with_ext(TARGET_GROUP, &self.broker_name);
         match &self.cluster {
@@ -543,20 +635,20 @@ impl MasterForwardingConnection {
         connection.filter(|connection| connection.is_open())
     }
 
-    /// Whether the master must read what it was sent before it gets more.
+    /// Whether the master must read what it has been sent before more is sent.
     pub(crate) fn is_congested(&self) -> bool {
         self.connection().is_some_and(|open| open.is_congested())
     }
 
-    /// The requests that newer ones of the client must not overtake. All oneway requests count as
-    /// one.
+    /// Counts the requests that the client's newer requests must not overtake. All unconfirmed
+    /// oneway requests together count as one.
     fn unanswered_requests(&self) -> usize {
         let has_unread_oneway = self.unread_oneway_bytes.load(Ordering::Acquire) > 0;
         self.in_flight_requests.load(Ordering::Acquire) + usize::from(has_unread_oneway)
     }
 
-    /// Adds what tells the master that a request is forwarded, and to whom. The client's other
-    /// flags stay.
+    /// Marks a request as forwarded, and adds its target and the master's term. The client's other
+    /// flags are kept.
     fn marked_as_forwarded(&self, request: RemotingCommand) -> RemotingCommand {
         let mut request = self.addressed(request);
         request.flag |= FLAG_FORWARDED;
@@ -597,7 +689,7 @@ impl MasterForwardingConnection {
     /// Sends barriers until the master has read all oneway requests. Until then the link stays open,
     /// even if its client has left.
     async fn confirm_oneway_requests(self: Arc<Self>, broker: Arc<BrokerState>) {
-        let _counted = broker.clients.forwarding.begin(Instant::now());
+        let _forwarding_guard = broker.clients.forwarding.begin(Instant::now());
         let mut unread_bytes = self.unread_oneway_bytes.load(Ordering::Acquire);
         while unread_bytes > 0 {
             if let Some(connection) = self.connection() {
@@ -608,18 +700,20 @@ impl MasterForwardingConnection {
                 }
             }
 
-            let before = self
+            let previous_bytes = self
                 .unread_oneway_bytes
                 .fetch_sub(unread_bytes, Ordering::AcqRel);
-            unread_bytes = before - unread_bytes;
+            unread_bytes = previous_bytes - unread_bytes;
         }
     }
 
-    /// Sends a client's request before it returns, so that calls keep their order. The master
-    /// authorizes it for the same principal. The request must not be oneway.
+    /// Forwards a client's request, which must not be oneway. The request is sent before this
+    /// function returns, so that successive calls keep their order. The master authorizes it for
+    /// the same principal.
     ///
-    /// The future fails if no response arrives; the request may have had its effect then. A pull or
-    /// a pop also fails as soon as the group has another master, or this broker stops.
+    /// The future fails if no response arrives, in which case the request may still have taken
+    /// effect. A pull or a pop also fails as soon as the group has another master, or this broker
+    /// stops.
     pub(crate) fn send(
         self: &Arc<Self>,
         broker: &Arc<BrokerState>,
@@ -629,13 +723,15 @@ impl MasterForwardingConnection {
         let is_poll = is_poll(request.code);
         debug_assert!(!request.is_oneway());
         let request = self.marked_as_forwarded(principal.name_in(request));
+
         let link = Arc::clone(self);
         let broker = Arc::clone(broker);
         let mut response = Box::pin(async move {
-            let _counted = broker.clients.forwarding.begin(Instant::now());
+            let _forwarding_guard = broker.clients.forwarding.begin(Instant::now());
             let Some(connection) = link.connection() else {
                 return Err(unavailable("the connection to the master is closed"));
             };
+
             let response = if is_poll {
                 tokio::select! {
                     biased;
@@ -643,7 +739,7 @@ impl MasterForwardingConnection {
                     () = link.outdated(&broker) => return Err(unavailable("the master changes")),
                 }
             } else {
-                let _ordered = InFlightRequestGuard::count(&link.in_flight_requests);
+                let _in_flight_guard = InFlightRequestGuard::count(&link.in_flight_requests);
                 tokio::select! {
                     biased;
                     () = link.superseded_signal.cancelled() => return Err(outcome_unknown("it was replaced")),
@@ -652,25 +748,28 @@ impl MasterForwardingConnection {
             };
             response.map_err(outcome_unknown)
         });
-        let early = response.as_mut().now_or_never();
+
+        // Poll once now: that sends the request.
+        let early_outcome = response.as_mut().now_or_never();
         async move {
-            match early {
+            match early_outcome {
                 Some(outcome) => outcome,
                 None => response.await,
             }
         }
     }
 
+    /// Waits until this link is closed, this broker stops forwarding, or the master changes.
     async fn outdated(&self, broker: &BrokerState) {
         let mut roles = broker.node.role.subscribe();
         // A link to another broker group has the term 0.
-        let is_other = |role: &Arc<ReplicaRoleAndMasterInfo>| {
+        let has_other_master = |role: &Arc<ReplicaRoleAndMasterInfo>| {
             self.master_term != 0 && master_address(role) != Some(&self.address)
         };
         tokio::select! {
             () = self.graceful_close_signal.cancelled() => {}
             () = broker.clients.forwarding.closed() => {}
-            () = roles.wait_for(is_other).map(drop) => {}
+            () = roles.wait_for(has_other_master).map(drop) => {}
         }
     }
 }
@@ -703,27 +802,32 @@ pub(crate) fn is_poll(code: i32) -> bool {
     )
 }
 
-/// For a member that stops: forwards until clients have found the master themselves, and then
-/// answers what is open. A client whose request is lost with its connection may wait for 30 s.
-/// It forwards nothing new after `deadline`.
+/// Drains a stopping member: keeps forwarding until clients have found the master themselves, and
+/// then waits for the responses that are outstanding. This matters because a client whose request
+/// is lost with its connection may wait for 30 s.
+///
+/// Nothing new is forwarded after `deadline`.
 pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
     if !broker.node.elects_master() {
         return;
     }
+
     let forwarding = &broker.clients.forwarding;
-    let quiet = broker.node.settings.shutdown_drain;
-    let until = deadline.min(Instant::now() + (quiet * DRAINS_OF_FORWARDING).min(ROUTE_REFRESH));
-    while Instant::now() < until
+    let idle_period = broker.node.settings.shutdown_drain;
+    let forward_until =
+        deadline.min(Instant::now() + (idle_period * DRAINS_OF_FORWARDING).min(ROUTE_REFRESH));
+    while Instant::now() < forward_until
         && broker.node.open_connections() > 0
-        && !forwarding.is_idle(quiet, Instant::now())
+        && !forwarding.is_idle(idle_period, Instant::now())
     {
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
+
     let mut is_done = forwarding.unanswered() == 0;
     forwarding.close();
-    let until = Instant::now() + max_hold(broker);
-    while !is_done && Instant::now() < until {
-        // A consumer pulls again at once. The pause lets it get the refusal.
+    let respond_until = Instant::now() + max_hold(broker);
+    while !is_done && Instant::now() < respond_until {
+        // A consumer pulls again at once. The pause lets it receive the rejection.
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         is_done = forwarding.unanswered() == 0;
     }
@@ -731,14 +835,14 @@ pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
 
 /// A copy of the request for another broker group.
 pub(crate) fn forwarded_request(request: &RemotingCommand) -> RemotingCommand {
-    let passed = RemotingCommand {
+    let copy = RemotingCommand {
         language: request.language,
         version: request.version,
         ext_fields: request.ext_fields.clone(),
         body: request.body.clone(),
         ..RemotingCommand::request(request.code)
     };
-    passed.with_ext(FORWARDED, "true")
+    copy.with_ext(FORWARDED, "true")
 }
 
 /// The address of the master of a broker group, as the route of this topic has it.
@@ -766,10 +870,10 @@ pub(crate) async fn forward(
     principal: &Principal,
     request: &RemotingCommand,
 ) -> Result<RemotingCommand, remoting::InvokeError> {
-    let passed = principal.name_in(forwarded_request(request));
+    let forwarded = principal.name_in(forwarded_request(request));
     broker
         .other_masters_client
-        .invoke(address, passed, FORWARD_TIMEOUT)
+        .invoke(address, forwarded, FORWARD_TIMEOUT)
         .await
 }
 

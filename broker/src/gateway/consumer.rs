@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::delivery::ReceiveMessageStream;
 use super::retry_policy::{MAX_INVISIBLE_MS, ordered_batch_size};
-use super::session::LEASE_MS;
+use super::session::{GrpcSession, LEASE_MS};
 use super::trace::is_ok;
 use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
 use crate::authorization::Authorized;
@@ -34,22 +34,27 @@ use crate::request_error::RequestError;
 
 /// Longest time that a consumer waits for messages in one call.
 pub(super) const MAX_POLL: Duration = Duration::from_secs(20);
-/// The response of a poll must be on its way this long before the client gives up.
+/// The response to a poll must be sent this long before the client's timeout.
 const POLL_MARGIN: Duration = Duration::from_millis(500);
 /// Limits for the time that a consumer has for a message, in ms.
 const INVISIBLE_MS: RangeInclusive<i64> = 10_000..=MAX_INVISIBLE_MS;
-/// Most requests that one call has in flight to the master.
+/// Limit on the acknowledgements that one call has in flight to the master.
 const MAX_FORWARDED_ACKS: usize = MAX_BATCH;
 
-/// How long a receive waits for messages, if the client asks for `asked` and gives the call up
-/// after `timeout`.
-pub(super) fn poll_time(asked: Option<i64>, timeout: Option<Duration>) -> Duration {
-    let asked = asked.and_then(|millis| u64::try_from(millis).ok());
-    let poll = asked.map_or(MAX_POLL, Duration::from_millis).min(MAX_POLL);
-    timeout.map_or(poll, |left| poll.min(left.saturating_sub(POLL_MARGIN)))
+/// Returns how long a receive call waits for messages, if the client asks for `requested_ms` and
+/// abandons the call after `timeout`.
+pub(super) fn poll_time(requested_ms: Option<i64>, timeout: Option<Duration>) -> Duration {
+    let poll = requested_ms
+        .and_then(|millis| u64::try_from(millis).ok())
+        .map_or(MAX_POLL, Duration::from_millis)
+        .min(MAX_POLL);
+    timeout.map_or(poll, |timeout| {
+        poll.min(timeout.saturating_sub(POLL_MARGIN))
+    })
 }
 
-/// Messages that are on lease for a call. If the call ends without them, they are free soon.
+/// Holds the messages that were leased for a call. If the call ends without delivering them,
+/// dropping this guard makes them available again soon.
 struct ReleaseUndeliveredPopOnDrop<'a> {
     broker: &'a BrokerState,
     request: &'a ValidatedPopRequest,
@@ -72,7 +77,7 @@ fn foreign_handle() -> Status {
     invalid_handle("the receipt handle is from another broker")
 }
 
-/// Another consumer may have the message by now.
+/// The status for a lease that has ended. Another consumer may have the message by now.
 fn expired_handle() -> Status {
     invalid_handle("the receipt handle has expired, or the message is acknowledged")
 }
@@ -82,7 +87,7 @@ pub(super) fn no_message() -> Status {
 }
 
 impl GrpcGateway {
-    /// Receives from this broker group, or lite messages from `other_group`.
+    /// Serves a receive call from this broker group, or from the lite topics of `other_group`.
     pub(super) async fn receive_at(
         &self,
         caller: &GrpcCaller,
@@ -90,7 +95,7 @@ impl GrpcGateway {
         other_group: Option<&str>,
     ) -> Result<ReceiveMessageStream, Status> {
         let broker = &self.broker;
-        let received = Instant::now();
+        let received_at = Instant::now();
         let session = self.session(caller)?;
         let queue = request.message_queue.unwrap_or_default();
         let subject = self.consumer(
@@ -99,6 +104,7 @@ impl GrpcGateway {
             request.group,
             queue.topic,
         )?;
+
         let is_push = request.auto_renew;
         let invisible_ms = if is_push {
             LEASE_MS
@@ -111,10 +117,12 @@ impl GrpcGateway {
                 "the invisible duration must lie between 10 seconds and 12 hours",
             ));
         }
+
         let filter = filter_of(request.filter_expression.as_ref());
         if session.add_subscription((&subject, filter), is_push)? {
             Box::pin(session.heartbeat(&caller.principal)).await?;
         }
+
         let is_lite = self.is_bound(&subject.group, &subject.topic) || session.is_lite_consumer();
         let is_ordered_group = self.is_ordered(&subject.group);
         let is_ordered = is_lite || is_ordered_group;
@@ -124,7 +132,8 @@ impl GrpcGateway {
             MAX_BATCH
         };
         let options = PopOptions {
-            // A push consumer polls all its queues at once, a simple one only one after the other.
+            // A push consumer polls all its queues at once, but a simple consumer polls them one
+            // after the other.
             queue_id: if is_ordered && is_push && !is_lite {
                 queue.id
             } else {
@@ -139,8 +148,10 @@ impl GrpcGateway {
             lite_client_id: is_lite.then(|| caller.call.client_id()),
             quota_permits: &session.quota_permits,
         };
-        let asked = request.long_polling_timeout.map(|time| time.millis());
-        let poll = poll_time(asked, caller.call.timeout());
+
+        let requested_ms = request.long_polling_timeout.map(|time| time.millis());
+        let poll = poll_time(requested_ms, caller.call.timeout());
+
         if let Some(group) = other_group {
             let link = Box::pin(session.other_master_connections.get(
                 broker,
@@ -151,60 +162,82 @@ impl GrpcGateway {
             return Box::pin(self.receive_from_master((group, &link), &subject, options, poll))
                 .await;
         }
-        // Nobody would renew these leases. If one ended, the next message of its queue would be
-        // handled at the same time. The consumer finds the master with its next assignment.
+
+        // Ordered push consumers are not forwarded, because nobody would renew their leases. If a
+        // lease expired, the next message of its queue would be processed concurrently. The
+        // consumer finds the master with its next assignment.
         let may_forward = !(is_ordered && is_push);
         if may_forward
             && let Some(link) = self
                 .master_link(&session, ForwardToMasterPolicy::Always)
                 .await?
         {
-            let poll = poll.saturating_sub(received.elapsed());
+            let poll = poll.saturating_sub(received_at.elapsed());
             let master = (broker.node.name(), &link);
             return Box::pin(self.receive_from_master(master, &subject, options, poll)).await;
         }
+
         let job = Arc::new(pop_request::validate(
             broker,
             &broker.node.config(),
             &subject,
             options,
         )?);
-        let popped = match pop::attempt(broker, &job) {
-            PopAttemptOutcome::Popped(popped) => *popped,
-            PopAttemptOutcome::Refused(refused) => return Err(refused.into()),
-            PopAttemptOutcome::Nothing if poll.is_zero() && broker.pop_leases.is_loaded() => {
-                return Err(no_message());
-            }
-            _ => match Box::pin(pop::pop(broker, &job, received + poll, || {
-                session.is_open()
-            }))
-            .await
-            {
-                Ok(popped) => popped,
-                Err(EmptyPopReason::Refused(refused)) => return Err(refused.into()),
-                Err(EmptyPopReason::Nothing) => return Err(no_message()),
-                Err(EmptyPopReason::TooMany) => {
-                    let text = "too many consumers are waiting for messages";
-                    return Err(Status::new(code::TOO_MANY_REQUESTS, text));
-                }
-            },
-        };
-        let target = popped.durability;
+        let popped = self.pop_here(&session, &job, received_at, poll).await?;
+
+        // Respond only once the leases are durable, and release them if the call ends before that.
+        let durability = popped.durability;
         let mut undelivered = ReleaseUndeliveredPopOnDrop {
             broker,
             request: &job,
             popped: Some(popped),
         };
         self.group_commit.write().await;
-        target.wait(broker, 0, Instant::now()).await?;
-        let popped = undelivered.popped.take_if(|_| session.is_open());
-        let popped = popped.ok_or_else(no_message)?;
-        if is_push {
-            session.track_leases(&job, &popped);
+        durability.wait(broker, 0, Instant::now()).await?;
+        if !session.is_open() {
+            return Err(no_message());
         }
-        Ok(ReceiveMessageStream::new(broker, &job, popped))
+
+        let delivered = undelivered.popped.take().ok_or_else(no_message)?;
+        if is_push {
+            session.track_leases(&job, &delivered);
+        }
+        Ok(ReceiveMessageStream::new(broker, &job, delivered))
     }
 
+    /// Pops messages from this broker. If there are none, waits until `poll` after `received_at`.
+    #[inline]
+    async fn pop_here(
+        &self,
+        session: &GrpcSession,
+        job: &Arc<ValidatedPopRequest>,
+        received_at: Instant,
+        poll: Duration,
+    ) -> Result<PopResult, Status> {
+        let broker = &self.broker;
+        match pop::attempt(broker, job) {
+            PopAttemptOutcome::Popped(popped) => return Ok(*popped),
+            PopAttemptOutcome::Refused(refused) => return Err(refused.into()),
+            PopAttemptOutcome::Nothing if poll.is_zero() && broker.pop_leases.is_loaded() => {
+                return Err(no_message());
+            }
+            _ => {}
+        }
+
+        let long_poll = Box::pin(pop::pop(broker, job, received_at + poll, || {
+            session.is_open()
+        }));
+        long_poll.await.map_err(|reason| match reason {
+            EmptyPopReason::Refused(refused) => refused.into(),
+            EmptyPopReason::Nothing => no_message(),
+            EmptyPopReason::TooMany => {
+                let text = "too many consumers are waiting for messages";
+                Status::new(code::TOO_MANY_REQUESTS, text)
+            }
+        })
+    }
+
+    /// Forwards a receive call as a remoting pop over `link`, to the master of `group`.
     async fn receive_from_master(
         &self,
         (group, link): (&str, &Arc<MasterForwardingConnection>),
@@ -226,6 +259,7 @@ impl GrpcGateway {
             attempt_id: options.order_attempt_id.map(String::from),
             ..PopMessageRequestHeader::default()
         };
+
         let request = match options.lite_client_id {
             None => RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header),
             Some(client_id) => {
@@ -242,8 +276,10 @@ impl GrpcGateway {
                 RemotingCommand::request(request_code::POP_LITE_MESSAGE).with_header(&header)
             }
         };
-        let response = link.send(&self.broker, subject.principal(), request).await;
-        let response = RequestError::check(response.map_err(|_| no_message())?)?;
+
+        let outcome = link.send(&self.broker, subject.principal(), request).await;
+        let response = RequestError::check(outcome.map_err(|_| no_message())?)?;
+
         let is_lite = options.lite_client_id.is_some();
         let stream = ReceiveMessageStream::of_response(
             &self.broker,
@@ -258,7 +294,7 @@ impl GrpcGateway {
         })
     }
 
-    /// Returns an entry for each of the request.
+    /// Acknowledges messages, and returns a result for each entry of the request.
     pub(super) async fn acknowledge(
         &self,
         caller: &GrpcCaller,
@@ -271,29 +307,40 @@ impl GrpcGateway {
             request.group,
             request.topic,
         )?;
+
+        // An entry with an invalid handle gets its status at once.
         let mut handles = Vec::with_capacity(request.entries.len());
-        let entry = |entry: AckMessageEntry| {
-            let parsed = self.parse_handle(&entry.receipt_handle);
-            AckMessageResultEntry {
-                status: parsed.map(|handle| handles.push(handle)).err(),
+        let mut entries = Vec::with_capacity(request.entries.len());
+        for entry in request.entries {
+            let status = match self.parse_handle(&entry.receipt_handle) {
+                Ok(handle) => {
+                    handles.push(handle);
+                    None
+                }
+                Err(status) => Some(status),
+            };
+            entries.push(AckMessageResultEntry {
+                status,
                 message_id: entry.message_id,
                 receipt_handle: entry.receipt_handle,
-            }
-        };
-        let mut entries: Vec<_> = request.entries.into_iter().map(entry).collect();
+            });
+        }
+
+        // Each handle is acknowledged at the broker group that has leased its message.
         let mut outcomes = Vec::with_capacity(handles.len());
         for run in handles.chunk_by(|a, b| a.broker_name == b.broker_name) {
-            outcomes.extend(
-                match self.lease_link(&session, &subject.topic, &run[0]).await? {
-                    None => self.acknowledge_here(&subject, run).await?,
-                    Some(link) => Box::pin(self.acknowledge_at_master(&link, &subject, run)).await,
-                },
-            );
+            let run_outcomes = match self.lease_link(&session, &subject.topic, &run[0]).await? {
+                None => self.acknowledge_here(&subject, run).await?,
+                Some(link) => Box::pin(self.acknowledge_at_master(&link, &subject, run)).await,
+            };
+            outcomes.extend(run_outcomes);
         }
-        let parsed = entries.iter_mut().filter(|entry| entry.status.is_none());
-        for (entry, outcome) in parsed.zip(outcomes) {
+
+        let valid_entries = entries.iter_mut().filter(|entry| entry.status.is_none());
+        for (entry, outcome) in valid_entries.zip(outcomes) {
             entry.status = Some(outcome);
         }
+
         if let Some(tracer) = self.tracer(caller) {
             for entry in entries.iter().filter(|entry| is_ok(&entry.status)) {
                 let id = &entry.message_id;
@@ -304,6 +351,7 @@ impl GrpcGateway {
         Ok(entries)
     }
 
+    /// Acknowledges messages that this broker has leased, and returns a status for each handle.
     async fn acknowledge_here(
         &self,
         subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -312,19 +360,21 @@ impl GrpcGateway {
         let broker = &self.broker;
         pop_request::on_master(broker)?;
         leases::loaded(broker).await;
-        let mut writer = PopLeaseRecordEncoder::default();
+
+        let mut encoder = PopLeaseRecordEncoder::default();
         let now = broker.node.clock.now_ms();
         let mut outcomes = Vec::with_capacity(handles.len());
-        let mut note = |outcome| {
+        let mut record_outcome = |outcome| {
             let handle = &handles[outcomes.len()];
-            let ends = handle.batch.pop_time.saturating_add(handle.invisible_ms);
+            let expires_at = handle.batch.pop_time.saturating_add(handle.invisible_ms);
             outcomes.push(match outcome {
                 PopAckOutcome::Released => Status::ok(),
                 // The client repeats an acknowledgement if it got no response to the first one.
-                PopAckOutcome::EndedBefore if now < ends => Status::ok(),
+                PopAckOutcome::EndedBefore if now < expires_at => Status::ok(),
                 PopAckOutcome::EndedBefore | PopAckOutcome::NotHeld => expired_handle(),
             });
         };
+
         for run in handles.chunk_by(|a, b| a.lite_topic == b.lite_topic) {
             let messages: Vec<PoppedMessageId> = run.iter().map(Into::into).collect();
             let lite_topic = run[0].lite_topic.as_deref();
@@ -333,14 +383,16 @@ impl GrpcGateway {
                 subject,
                 lite_topic,
                 &messages,
-                &mut writer,
-                &mut note,
+                &mut encoder,
+                &mut record_outcome,
             );
         }
-        self.store_leases(&mut writer).await?;
+
+        self.store_leases(&mut encoder).await?;
         Ok(outcomes)
     }
 
+    /// Forwards an acknowledgement for each handle over `link`, and returns their statuses.
     async fn acknowledge_at_master(
         &self,
         link: &Arc<MasterForwardingConnection>,
@@ -360,10 +412,11 @@ impl GrpcGateway {
             let response = self.ask_master(link, subject.principal(), request).await;
             response.map_or_else(Status::from, |_| Status::ok())
         };
+
         let mut outcomes = Vec::with_capacity(handles.len());
-        for some in handles.chunks(MAX_FORWARDED_ACKS) {
+        for chunk in handles.chunks(MAX_FORWARDED_ACKS) {
             let mut calls = Vec::new();
-            for handle in some {
+            for handle in chunk {
                 calls.push(acknowledge(handle));
             }
             outcomes.extend(futures::future::join_all(calls).await);
@@ -376,10 +429,10 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: ChangeInvisibleDurationRequest,
     ) -> Result<ChangeInvisibleDurationResponse, Status> {
-        let broker = &self.broker;
         let code = request_code::CHANGE_MESSAGE_INVISIBLETIME;
         let session = self.session(caller)?;
         let subject = self.consumer(caller, code, request.group, request.topic)?;
+
         let invisible_ms = request.invisible_duration.unwrap_or_default().millis();
         if !(0..=*INVISIBLE_MS.end()).contains(&invisible_ms) {
             return Err(Status::new(
@@ -387,48 +440,31 @@ impl GrpcGateway {
                 "the invisible duration must lie between 0 and 12 hours",
             ));
         }
+
         let handle = self.parse_handle(&request.receipt_handle)?;
-        let batch = if let Some(link) = self.lease_link(&session, &subject.topic, &handle).await? {
-            let header = ChangeInvisibleTimeRequestHeader {
-                topic: stored_topic(&subject, &handle),
-                consumer_group: subject.group.to_string(),
-                queue_id: handle.queue.id,
-                extra_info: handle.to_string(),
-                offset: handle.queue_offset,
-                invisible_time: invisible_ms,
-                lite_topic: handle.lite_topic.as_deref().map(str::to_owned),
-                suspend: request.suspend,
-            };
-            let request = RemotingCommand::request(code).with_header(&header);
-            let response = self.ask_master(&link, subject.principal(), request).await?;
-            let new: ChangeInvisibleTimeResponseHeader =
-                response.header().map_err(RequestError::from)?;
-            PopBatchId {
-                start_offset: handle.queue_offset,
-                pop_time: new.pop_time,
+        let batch = match self.lease_link(&session, &subject.topic, &handle).await? {
+            Some(link) => {
+                self.change_invisible_time_at_master(
+                    &link,
+                    &subject,
+                    &handle,
+                    invisible_ms,
+                    request.suspend,
+                )
+                .await?
             }
-        } else {
-            pop_request::on_master(broker)?;
-            leases::loaded(broker).await;
-            let message = (&handle).into();
-            let mut writer = PopLeaseRecordEncoder::default();
-            let time = InvisibleTimeChange {
-                duration_ms: invisible_ms,
-                keeps_reconsume_times: request.suspend.unwrap_or(false),
-            };
-            let lite_topic = handle.lite_topic.as_deref();
-            let batch = leases::change_invisible_time(
-                broker,
-                &subject,
-                lite_topic,
-                message,
-                time,
-                &mut writer,
-            );
-            self.store_leases(&mut writer).await?;
-            batch.ok_or_else(expired_handle)?
+            None => {
+                let change = InvisibleTimeChange {
+                    duration_ms: invisible_ms,
+                    keeps_reconsume_times: request.suspend.unwrap_or(false),
+                };
+                self.change_invisible_time_here(&subject, &handle, change)
+                    .await?
+            }
         };
-        // A simple consumer also calls this to get more time.
+
+        // Trace this as a failed consumption, except for a simple consumer, which also calls this
+        // to get more time.
         if let Some(tracer) = self.tracer(caller)
             && !session.is_simple_consumer()
         {
@@ -436,14 +472,73 @@ impl GrpcGateway {
             let handle = &request.receipt_handle;
             tracer.consumed(&subject.group, id, handle, false);
         }
-        let handle = ReceiptHandle {
+
+        let new_handle = ReceiptHandle {
             batch,
             invisible_ms,
             ..handle
         };
         Ok(ChangeInvisibleDurationResponse {
-            receipt_handle: handle.to_string(),
+            receipt_handle: new_handle.to_string(),
             ..ChangeInvisibleDurationResponse::default()
+        })
+    }
+
+    /// Changes the invisible time of a message that this broker has leased. Returns the batch id
+    /// for its new receipt handle.
+    async fn change_invisible_time_here(
+        &self,
+        subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
+        handle: &ReceiptHandle,
+        change: InvisibleTimeChange,
+    ) -> Result<PopBatchId, Status> {
+        let broker = &self.broker;
+        pop_request::on_master(broker)?;
+        leases::loaded(broker).await;
+
+        let mut encoder = PopLeaseRecordEncoder::default();
+        let lite_topic = handle.lite_topic.as_deref();
+        let batch = leases::change_invisible_time(
+            broker,
+            subject,
+            lite_topic,
+            handle.into(),
+            change,
+            &mut encoder,
+        );
+        self.store_leases(&mut encoder).await?;
+        batch.ok_or_else(expired_handle)
+    }
+
+    /// Forwards a change of a message's invisible time over `link`. Returns the batch id for its
+    /// new receipt handle.
+    async fn change_invisible_time_at_master(
+        &self,
+        link: &Arc<MasterForwardingConnection>,
+        subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
+        handle: &ReceiptHandle,
+        invisible_ms: i64,
+        suspend: Option<bool>,
+    ) -> Result<PopBatchId, Status> {
+        let header = ChangeInvisibleTimeRequestHeader {
+            topic: stored_topic(subject, handle),
+            consumer_group: subject.group.to_string(),
+            queue_id: handle.queue.id,
+            extra_info: handle.to_string(),
+            offset: handle.queue_offset,
+            invisible_time: invisible_ms,
+            lite_topic: handle.lite_topic.as_deref().map(str::to_owned),
+            suspend,
+        };
+        let request = RemotingCommand::request(request_code::CHANGE_MESSAGE_INVISIBLETIME)
+            .with_header(&header);
+
+        let response = self.ask_master(link, subject.principal(), request).await?;
+        let response_header: ChangeInvisibleTimeResponseHeader =
+            response.header().map_err(RequestError::from)?;
+        Ok(PopBatchId {
+            start_offset: handle.queue_offset,
+            pop_time: response_header.pop_time,
         })
     }
 
@@ -461,44 +556,49 @@ impl GrpcGateway {
             request.group,
             request.topic,
         )?;
+
         let handle = self.parse_handle(&request.receipt_handle)?;
         if *handle.broker_name != *self.broker.node.name() {
             return Err(foreign_handle());
         }
         pop_request::on_master(&self.broker)?;
         leases::loaded(&self.broker).await;
+
         let group = subject.group.clone();
-        // Both steps are taken also if the client stops waiting.
-        let moved = run_blocking(&self.broker, move |broker| {
+        // The copy and the acknowledgement both happen even if the client stops waiting.
+        let move_task = run_blocking(&self.broker, move |broker| {
             let lite_topic = handle.lite_topic.as_deref();
             let message = (&handle).into();
             let Some(phy_offset) = leases::position_if_held(broker, &subject, lite_topic, message)?
             else {
                 return Ok(None);
             };
-            let request = subject.principal().authorize(SendBackRequest {
+
+            let send_back_request = subject.principal().authorize(SendBackRequest {
                 group: subject.group.to_string(),
                 phy_offset,
                 delay_level: -1,
                 max_reconsume_times: None,
                 unit_mode: false,
             })?;
-            send_back(broker, &request)?;
-            let mut writer = PopLeaseRecordEncoder::default();
+            send_back(broker, &send_back_request)?;
+
+            let mut encoder = PopLeaseRecordEncoder::default();
             leases::acknowledge_all(
                 broker,
                 &subject,
                 lite_topic,
                 &[message],
-                &mut writer,
+                &mut encoder,
                 |_| {},
             );
-            let target = leases::store_for_response(broker, &mut writer)?;
+            let durability = leases::store_for_response(broker, &mut encoder)?;
             broker.store.drive();
-            Ok(Some(target))
+            Ok(Some(durability))
         });
-        let target = moved.await?.ok_or_else(expired_handle)?;
-        target.wait(&self.broker, 0, Instant::now()).await?;
+
+        let durability = move_task.await?.ok_or_else(expired_handle)?;
+        durability.wait(&self.broker, 0, Instant::now()).await?;
         if let Some(tracer) = self.tracer(caller) {
             tracer.consumed(&group, &request.message_id, &request.receipt_handle, false);
         }
@@ -529,10 +629,11 @@ impl GrpcGateway {
         }
     }
 
-    async fn store_leases(&self, writer: &mut PopLeaseRecordEncoder) -> Result<(), RequestError> {
-        let target = leases::store_for_response(&self.broker, writer)?;
+    /// Appends the encoded lease records to the log, and waits until they are durable.
+    async fn store_leases(&self, encoder: &mut PopLeaseRecordEncoder) -> Result<(), RequestError> {
+        let durability = leases::store_for_response(&self.broker, encoder)?;
         self.group_commit.write().await;
-        target.wait(&self.broker, 0, Instant::now()).await
+        durability.wait(&self.broker, 0, Instant::now()).await
     }
 }
 

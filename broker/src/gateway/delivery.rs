@@ -1,6 +1,7 @@
-//! Stored messages as gRPC clients get them. The messages of a response are translated one after
-//! the other into the same value, whose strings keep their memory, and only when the client is
-//! ready for them.
+//! Converts stored messages into the form in which gRPC clients receive them.
+//!
+//! The messages of a response are converted lazily, when the client is ready for them. They are
+//! written one after the other into the same value, so that its strings reuse their allocations.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -29,7 +30,8 @@ use super::namespace;
 use crate::pop::{PopResult, ValidatedPopRequest};
 use crate::pop::{leases, pop_request};
 
-/// Limit of a decompressed body: that of a frame, and four times what clients send by default.
+/// Size limit for a decompressed body. It equals the frame limit, and is four times the default
+/// limit of clients.
 const MAX_BODY: u64 = 16 << 20;
 /// About how much longer a message is in a response than in the log.
 const BYTES_ADDED_TO_RECORD: usize = 128;
@@ -38,42 +40,46 @@ const BYTES_ADDED_TO_RECORD: usize = 128;
 pub(super) struct ReceiveMessageStream {
     records: Bytes,
     _memory: Option<MemoryReservation>,
-    /// For each queue that is left, the last one first.
+    /// A cursor for each queue that has undelivered messages, in reverse order of delivery.
     batches: Vec<PoppedQueueDeliveryCursor>,
     remaining_messages: usize,
     has_sent_status: bool,
-    /// The messages were popped from lite topics, so they have their offsets there.
+    /// Whether the messages were popped from lite topics. Their offsets are then those in the lite
+    /// topics.
     is_from_lite_topics: bool,
     now_ms: i64,
     converter: StoredToGrpcMessageConverter,
     response: ReceiveMessageResponse,
-    /// The client's namespace and the popped topic, which the response names without it.
+    /// The client's namespace and the full name of the popped topic. The response names the topic
+    /// without the namespace.
     namespace_and_topic: Option<(Namespace, String)>,
 }
 
+/// The undelivered messages that were popped from one queue.
 struct PoppedQueueDeliveryCursor {
-    /// Place of the records that are left.
+    /// The byte range of the undelivered records within the stream's `records`.
     record_byte_range: std::ops::Range<usize>,
-    /// Their receipt handles without the offset.
+    /// The receipt handle of these messages, without the offset at its end.
     receipt_handle_prefix: String,
-    /// In an ordered queue: how many times each was handed out before.
+    /// For an ordered queue, how many times each message was delivered before.
     reconsume_times: std::vec::IntoIter<u16>,
 }
 
 impl ReceiveMessageStream {
     pub(super) fn new(broker: &BrokerState, job: &ValidatedPopRequest, popped: PopResult) -> Self {
-        let remaining_messages = popped.batches.iter().map(|part| part.offsets.len()).sum();
-        let parts = popped
+        let remaining_messages = popped.batches.iter().map(|batch| batch.offsets.len()).sum();
+        let cursors = popped
             .batches
             .into_iter()
             .rev()
-            .map(|part| PoppedQueueDeliveryCursor {
-                receipt_handle_prefix: pop_request::handle(broker, job, &part, 0).batch_prefix(),
-                record_byte_range: part.record_byte_range,
-                reconsume_times: part.reconsume_times.into_vec().into_iter(),
+            .map(|batch| PoppedQueueDeliveryCursor {
+                receipt_handle_prefix: pop_request::handle(broker, job, &batch, 0).batch_prefix(),
+                record_byte_range: batch.record_byte_range,
+                reconsume_times: batch.reconsume_times.into_vec().into_iter(),
             });
+
         Self {
-            batches: parts.collect(),
+            batches: cursors.collect(),
             _memory: popped.memory,
             is_from_lite_topics: job.lite_client.is_some(),
             remaining_messages,
@@ -86,17 +92,18 @@ impl ReceiveMessageStream {
         }
     }
 
-    /// Uses the cheapest digest that a client with this `x-mq-language` accepts, and its names.
+    /// Adapts the stream to a client: strips its namespace from names, and chooses the cheapest
+    /// digest that a client with this `x-mq-language` accepts.
     pub(super) fn for_client(mut self, language: &str, namespace: Option<&Namespace>) -> Self {
         self.namespace_and_topic =
-            namespace.map(|own| (own.clone(), popped_topic(&self.response).to_owned()));
+            namespace.map(|namespace| (namespace.clone(), popped_topic(&self.response).to_owned()));
         let message = self.response.message.get_or_insert_default();
         namespace::strip(namespace, &mut message.topic);
         self.converter.digest_format = BodyDigestFormat::of_client(language);
         self
     }
 
-    /// The messages in the master's response to a pop; `None` if it cannot be read.
+    /// Creates a stream from the master's response to a pop. Returns `None` if that is malformed.
     pub(super) fn of_response(
         broker: &BrokerState,
         broker_name: &str,
@@ -116,52 +123,63 @@ impl ReceiveMessageStream {
         Some(stream)
     }
 
+    /// Adds a cursor for each queue in the master's response. Returns `None` if it is malformed.
     fn add_batches(&mut self, broker_name: &str, header: &PopMessageResponseHeader) -> Option<()> {
-        // Each entry of these lists is the kind of the topic, the queue, and a value.
-        let starts = header.start_offset_info.as_deref()?.split(';');
-        let offsets = header.msg_offset_info.as_deref()?.split(';');
-        let counts = header.order_count_info.as_deref().unwrap_or_default();
-        let counts: HashMap<&str, &str> = counts
+        // Each entry of these lists consists of the topic kind, the queue id and a value.
+        let start_entries = header.start_offset_info.as_deref()?.split(';');
+        let offset_entries = header.msg_offset_info.as_deref()?.split(';');
+        let order_counts: HashMap<&str, &str> = header
+            .order_count_info
+            .as_deref()
+            .unwrap_or_default()
             .split(';')
-            .filter_map(|c| c.rsplit_once(' '))
+            .filter_map(|entry| entry.rsplit_once(' '))
             .collect();
-        let mut all = records(&self.records);
-        let mut end = 0;
-        for (start, offsets) in starts.zip(offsets) {
-            let (source, rest) = start.split_once(' ')?;
-            let (queue, start) = rest.split_once(' ')?;
-            let begin = end;
-            let mut repeats = Vec::new();
-            for offset in offsets.rsplit_once(' ')?.1.split(',') {
-                end += all.next()?.ok()?.size;
+
+        let mut stored_records = records(&self.records);
+        let mut byte_end = 0;
+        for (start_entry, offset_entry) in start_entries.zip(offset_entries) {
+            let (topic_kind, rest) = start_entry.split_once(' ')?;
+            let (queue_id, start_offset) = rest.split_once(' ')?;
+            let (_, offsets) = offset_entry.rsplit_once(' ')?;
+
+            // The body has one record for each offset, in the same order.
+            let byte_start = byte_end;
+            let mut reconsume_times = Vec::new();
+            for offset in offsets.split(',') {
+                byte_end += stored_records.next()?.ok()?.size;
                 self.remaining_messages += 1;
-                let count = counts.get(&*format!("{source} qo{queue}%{offset}"));
-                repeats.extend(count.and_then(|count| count.parse::<u16>().ok()));
+                let count = order_counts.get(&*format!("{topic_kind} qo{queue_id}%{offset}"));
+                reconsume_times.extend(count.and_then(|count| count.parse::<u16>().ok()));
             }
-            let handle = format!(
-                "{start} {} {} {} {source} {broker_name} {queue} ",
+
+            let receipt_handle_prefix = format!(
+                "{start_offset} {} {} {} {topic_kind} {broker_name} {queue_id} ",
                 header.pop_time, header.invisible_time, header.revive_qid,
             );
             self.batches.push(PoppedQueueDeliveryCursor {
-                record_byte_range: begin..end,
-                receipt_handle_prefix: handle,
-                reconsume_times: repeats.into_iter(),
+                record_byte_range: byte_start..byte_end,
+                receipt_handle_prefix,
+                reconsume_times: reconsume_times.into_iter(),
             });
         }
+
         self.batches.reverse();
         Some(())
     }
 
-    /// The response to a pop from lite topics has no batches.
+    /// Adds a single cursor for all messages in the master's response to a pop from lite topics,
+    /// which is not divided into batches. Returns `None` if the response is malformed.
     fn add_lite_messages(
         &mut self,
         broker_name: &str,
         header: &PopMessageResponseHeader,
     ) -> Option<()> {
         let counts = header.order_count_info.as_deref()?.split(';');
-        let repeats: Vec<u16> = counts
+        let reconsume_counts: Vec<u16> = counts
             .map(|entry| entry.rsplit(' ').next()?.parse().ok())
             .collect::<Option<_>>()?;
+
         let handle = ReceiptHandle {
             batch: PopBatchId {
                 start_offset: 0,
@@ -174,36 +192,39 @@ impl ReceiveMessageStream {
             queue_offset: 0,
             lite_topic: None,
         };
-        self.remaining_messages = repeats.len();
+
+        self.remaining_messages = reconsume_counts.len();
         self.batches.push(PoppedQueueDeliveryCursor {
             record_byte_range: 0..self.records.len(),
             receipt_handle_prefix: handle.batch_prefix(),
-            reconsume_times: repeats.into_iter(),
+            reconsume_times: reconsume_counts.into_iter(),
         });
         Some(())
     }
 
-    /// Calls `visit` for each message that is left, with its handle and the number of its earlier
+    /// Calls `visit` for each undelivered message, with its handle and the number of its earlier
     /// deliveries.
     pub(super) fn for_each_delivery(
         &self,
         mut visit: impl FnMut(&MessageRecordView<'_>, &ReceiptHandle, i32),
     ) {
         let topic = popped_topic(&self.response);
-        for part in self.batches.iter().rev() {
-            let mut repeats = part.reconsume_times.clone();
-            let stored = records(&self.records[part.record_byte_range.clone()]);
+        for cursor in self.batches.iter().rev() {
+            let mut reconsume_counts = cursor.reconsume_times.clone();
+            let stored = records(&self.records[cursor.record_byte_range.clone()]);
             for record in stored.map_while(Result::ok) {
-                let times = repeats.next().map_or(record.reconsume_times, i32::from);
+                let times = reconsume_counts
+                    .next()
+                    .map_or(record.reconsume_times, i32::from);
                 let (offset, _) = position(topic, self.is_from_lite_topics, &record);
-                if let Ok(handle) = format!("{}{offset}", part.receipt_handle_prefix).parse() {
+                if let Ok(handle) = format!("{}{offset}", cursor.receipt_handle_prefix).parse() {
                     visit(&record, &handle, times);
                 }
             }
         }
     }
 
-    /// A stream without parts.
+    /// Creates a stream over `records` that has no cursors yet.
     fn of_records(broker: &BrokerState, topic: &str, invisible_ms: i64, records: Bytes) -> Self {
         let message = Message {
             // Also for the messages of a retry topic.
@@ -214,6 +235,7 @@ impl ReceiveMessageStream {
             }),
             ..Message::default()
         };
+
         Self {
             batches: Vec::new(),
             records,
@@ -233,7 +255,10 @@ impl ReceiveMessageStream {
 }
 
 fn popped_topic(response: &ReceiveMessageResponse) -> &str {
-    let topic = response.message.as_ref().and_then(|one| one.topic.as_ref());
+    let topic = response
+        .message
+        .as_ref()
+        .and_then(|message| message.topic.as_ref());
     topic.map_or("", |topic| &topic.name)
 }
 
@@ -254,19 +279,21 @@ impl Iterator for ReceiveMessageStream {
     type Item = GrpcResponseChunk;
 
     fn next(&mut self) -> Option<GrpcResponseChunk> {
-        let left = self.records.len() - self.batches.last()?.record_byte_range.start;
+        let remaining_bytes = self.records.len() - self.batches.last()?.record_byte_range.start;
         let mut chunk = GrpcResponseChunk::for_remaining(
-            left + (self.remaining_messages + 1) * BYTES_ADDED_TO_RECORD,
+            remaining_bytes + (self.remaining_messages + 1) * BYTES_ADDED_TO_RECORD,
         );
-        if !std::mem::replace(&mut self.has_sent_status, true) {
+        if !self.has_sent_status {
+            self.has_sent_status = true;
             chunk.push(&ReceiveMessageResponse {
                 status: Some(Status::ok()),
                 ..ReceiveMessageResponse::default()
             });
         }
-        while let Some(part) = self.batches.last_mut() {
+
+        while let Some(cursor) = self.batches.last_mut() {
             let Ok(record) =
-                MessageRecordView::parse(&self.records[part.record_byte_range.clone()])
+                MessageRecordView::parse(&self.records[cursor.record_byte_range.clone()])
             else {
                 self.batches.pop();
                 continue;
@@ -274,34 +301,38 @@ impl Iterator for ReceiveMessageStream {
             if chunk.is_full() {
                 return Some(chunk);
             }
-            part.record_byte_range.start += record.size;
+
+            cursor.record_byte_range.start += record.size;
             self.remaining_messages = self.remaining_messages.saturating_sub(1);
             let topic = match &self.namespace_and_topic {
                 Some((_, topic)) => topic,
                 None => popped_topic(&self.response),
             };
             let (offset, lite_topic) = position(topic, self.is_from_lite_topics, &record);
+
             let message = self.response.message.get_or_insert_default();
             let system = self.converter.fill(message, &record, &self.records);
             let handle = system.receipt_handle.get_or_insert_default();
-            handle.clone_from(&part.receipt_handle_prefix);
+            handle.clone_from(&cursor.receipt_handle_prefix);
             handle.push_str(itoa::Buffer::new().format(offset));
             if let Some(name) = lite_topic {
                 handle.extend([" $", name]);
             }
             system.queue_offset = Some(offset);
-            let repeats = part
+            let earlier_deliveries = cursor
                 .reconsume_times
                 .next()
                 .map_or(record.reconsume_times, i32::from);
-            system.delivery_attempt = Some(repeats.saturating_add(1));
-            if let Some((own, _)) = &self.namespace_and_topic {
-                namespace::strip_light_queues(own, message);
+            system.delivery_attempt = Some(earlier_deliveries.saturating_add(1));
+            if let Some((client_namespace, _)) = &self.namespace_and_topic {
+                namespace::strip_light_queues(client_namespace, message);
             }
+
             chunk.push(&self.response);
-            // It may be a decompressed copy.
+            // Free the body, which may be a decompressed copy.
             self.response.message.get_or_insert_default().body = Bytes::new();
         }
+
         chunk.push(&ReceiveMessageResponse {
             delivery_timestamp: Some(Timestamp::of_millis(self.now_ms)),
             ..ReceiveMessageResponse::default()
@@ -321,6 +352,7 @@ pub(super) fn transaction_check_command(
         ..Message::default()
     };
     namespace::strip(namespace, &mut message.topic);
+
     let system = StoredToGrpcMessageConverter::default().fill(&mut message, &record, stored);
     let transaction = TransactionId {
         phy_offset: record.physical_offset,
@@ -328,9 +360,10 @@ pub(super) fn transaction_check_command(
         message_id: system.message_id.as_str().into(),
     };
     let transaction_id = transaction.to_string();
-    if let Some(own) = namespace {
-        namespace::strip_light_queues(own, &mut message);
+    if let Some(client_namespace) = namespace {
+        namespace::strip_light_queues(client_namespace, &mut message);
     }
+
     Some(TelemetryCommand {
         status: Some(Status::ok()),
         recover_orphaned_transaction_command: Some(RecoverOrphanedTransactionCommand {
@@ -341,7 +374,8 @@ pub(super) fn transaction_check_command(
     })
 }
 
-/// Remembers which addresses the message has as text, because neighbours mostly share them.
+/// Converts stored records into gRPC messages. It remembers the hosts that it has last formatted,
+/// because consecutive messages mostly share them.
 #[derive(Default)]
 struct StoredToGrpcMessageConverter {
     digest_format: BodyDigestFormat,
@@ -349,7 +383,7 @@ struct StoredToGrpcMessageConverter {
     last_store_host: Option<SocketAddr>,
 }
 
-/// The properties that have fields of their own.
+/// The stored properties that map to fields of [`SystemProperties`].
 #[derive(Default)]
 struct StoredSystemProperties<'a> {
     tag: Option<&'a str>,
@@ -367,36 +401,29 @@ struct StoredSystemProperties<'a> {
     lite_topic: Option<&'a str>,
 }
 
-impl StoredToGrpcMessageConverter {
-    /// Sets all fields of `message` that come from the record, except the topic. `record` lies in
-    /// `stored`. `message` must be the one of the last call, if there was one.
-    fn fill<'m>(
-        &mut self,
-        message: &'m mut Message,
-        record: &MessageRecordView<'_>,
-        stored: &Bytes,
-    ) -> &'m mut SystemProperties {
-        let text = match std::str::from_utf8(record.properties) {
-            Ok(text) => text.into(),
-            Err(_) => String::from_utf8_lossy(record.properties),
-        };
-        let mut own = StoredSystemProperties::default();
+impl<'a> StoredSystemProperties<'a> {
+    /// Splits the encoded properties: returns the system properties, and replaces the user
+    /// properties of `message` with the others, except for reserved ones.
+    #[inline]
+    fn extract(text: &'a str, message: &mut Message) -> Self {
+        let mut system = Self::default();
         message.user_properties.clear();
-        for (name, value) in text_properties(&text) {
+
+        for (name, value) in text_properties(text) {
             let field = match name {
-                property::TAGS => &mut own.tag,
-                property::KEYS => &mut own.keys,
-                property::UNIQ_KEY => &mut own.message_id,
-                property::SHARDING_KEY => &mut own.message_group,
-                TRACE_CONTEXT => &mut own.trace_context,
-                BORN_HOST => &mut own.born_host,
-                property::TIMER_DELIVER_MS => &mut own.delivery_timestamp_ms,
-                property::TIMER_DELAY_SEC => &mut own.delay_seconds,
-                property::TIMER_DELAY_MS => &mut own.delay_ms,
-                property::DELAY => &mut own.delay_level,
-                PRIORITY => &mut own.priority,
-                property::TRAN_MSG => &mut own.transaction_prepared,
-                lite::LITE_TOPIC_PROPERTY => &mut own.lite_topic,
+                property::TAGS => &mut system.tag,
+                property::KEYS => &mut system.keys,
+                property::UNIQ_KEY => &mut system.message_id,
+                property::SHARDING_KEY => &mut system.message_group,
+                TRACE_CONTEXT => &mut system.trace_context,
+                BORN_HOST => &mut system.born_host,
+                property::TIMER_DELIVER_MS => &mut system.delivery_timestamp_ms,
+                property::TIMER_DELAY_SEC => &mut system.delay_seconds,
+                property::TIMER_DELAY_MS => &mut system.delay_ms,
+                property::DELAY => &mut system.delay_level,
+                PRIORITY => &mut system.priority,
+                property::TRAN_MSG => &mut system.transaction_prepared,
+                lite::LITE_TOPIC_PROPERTY => &mut system.lite_topic,
                 lite::QUEUES_PROPERTY if value.starts_with(lite::QUEUE_PREFIX) => continue,
                 _ => {
                     if !RESERVED.contains(&name) {
@@ -409,59 +436,108 @@ impl StoredToGrpcMessageConverter {
             };
             *field = Some(value);
         }
+        system
+    }
+
+    /// Returns the delivery time in ms, if the message has one. A delay starts at `born_timestamp`.
+    #[inline]
+    fn delivery_ms(&self, born_timestamp: i64) -> Option<i64> {
+        let number = |text: Option<&str>| text?.parse::<i64>().ok();
+        let delay_ms = number(self.delay_seconds)
+            .map(|seconds| seconds.saturating_mul(1_000))
+            .or_else(|| number(self.delay_ms));
+        match delay_ms {
+            Some(delay_ms) => Some(born_timestamp.saturating_add(delay_ms)),
+            None => number(self.delivery_timestamp_ms),
+        }
+    }
+}
+
+impl StoredToGrpcMessageConverter {
+    /// Sets all fields of `message` that come from the record, except the topic.
+    ///
+    /// `record` must point into `stored`. Every call must pass the same `message`, because hosts
+    /// that have not changed are not written again.
+    fn fill<'m>(
+        &mut self,
+        message: &'m mut Message,
+        record: &MessageRecordView<'_>,
+        stored: &Bytes,
+    ) -> &'m mut SystemProperties {
+        let text = match std::str::from_utf8(record.properties) {
+            Ok(text) => text.into(),
+            Err(_) => String::from_utf8_lossy(record.properties),
+        };
+        let parsed = StoredSystemProperties::extract(&text, message);
+
         let system = message.system_properties.get_or_insert_default();
         (message.body, system.body_encoding) = body(record.sys_flag, stored.slice_ref(record.body));
         self.digest_format
             .write(system.body_digest.get_or_insert_default(), &message.body);
-        let number = |text: Option<&str>| text?.parse::<i64>().ok();
-        let delivery_ms = number(own.delay_seconds)
-            .map(|seconds| seconds.saturating_mul(1_000))
-            .or_else(|| number(own.delay_ms))
-            .map(|delay| record.born_timestamp.saturating_add(delay))
-            .or_else(|| number(own.delivery_timestamp_ms));
+
+        let delivery_ms = parsed.delivery_ms(record.born_timestamp);
         system.delivery_timestamp = delivery_ms.map(Timestamp::of_millis);
-        system.priority = own.priority.and_then(|priority| priority.parse().ok());
-        let is_delayed = delivery_ms.is_some() || own.delay_level.is_some_and(|level| level != "0");
-        system.message_type = match own.transaction_prepared {
+        system.priority = parsed.priority.and_then(|priority| priority.parse().ok());
+        let is_delayed =
+            delivery_ms.is_some() || parsed.delay_level.is_some_and(|level| level != "0");
+        system.message_type = match parsed.transaction_prepared {
             Some("true") => message_type::TRANSACTION,
             _ if is_delayed => message_type::DELAY,
-            _ if own.message_group.is_some() => message_type::FIFO,
+            _ if parsed.message_group.is_some() => message_type::FIFO,
             _ if system.priority.is_some() => message_type::PRIORITY,
-            _ if own.lite_topic.is_some() => message_type::LITE,
+            _ if parsed.lite_topic.is_some() => message_type::LITE,
             _ => message_type::NORMAL,
         };
-        set_optional(&mut system.tag, own.tag);
-        set_optional(&mut system.message_group, own.message_group);
-        set_optional(&mut system.lite_topic, own.lite_topic);
-        set_optional(&mut system.trace_context, own.trace_context);
+
+        set_optional(&mut system.tag, parsed.tag);
+        set_optional(&mut system.message_group, parsed.message_group);
+        set_optional(&mut system.lite_topic, parsed.lite_topic);
+        set_optional(&mut system.trace_context, parsed.trace_context);
         system.keys.clear();
-        let keys = own.keys.unwrap_or_default().split_whitespace();
+        let keys = parsed.keys.unwrap_or_default().split_whitespace();
         system.keys.extend(keys.map(str::to_owned));
-        match own.message_id {
+        match parsed.message_id {
             Some(id) => id.clone_into(&mut system.message_id),
             None => system.message_id = record.message_id().to_string(),
         }
-        let born_host = own.born_host.is_none().then(|| record.born_host.ip());
-        if let Some(name) = own.born_host {
-            name.clone_into(&mut system.born_host);
-        } else if born_host != self.last_born_host {
-            system.born_host.clear();
-            // Writing to a String cannot fail.
-            let _ = write!(system.born_host, "{}", record.born_host.ip());
-        }
-        self.last_born_host = born_host;
-        if self.last_store_host.replace(record.store_host) != Some(record.store_host) {
-            system.store_host = record.store_host.to_string();
-        }
+
+        self.fill_hosts(system, record, parsed.born_host);
         system.born_timestamp = Some(Timestamp::of_millis(record.born_timestamp));
         system.store_timestamp = Some(Timestamp::of_millis(record.store_timestamp));
         system.queue_id = record.queue_id;
         system.queue_offset = Some(record.queue_offset);
         system
     }
+
+    /// Sets the born host and the store host, formatting an address only if it differs from that of
+    /// the previous message. `born_host_name` takes precedence over the record's born address.
+    #[inline]
+    fn fill_hosts(
+        &mut self,
+        system: &mut SystemProperties,
+        record: &MessageRecordView<'_>,
+        born_host_name: Option<&str>,
+    ) {
+        let born_ip = record.born_host.ip();
+        if let Some(name) = born_host_name {
+            name.clone_into(&mut system.born_host);
+            self.last_born_host = None;
+        } else if self.last_born_host != Some(born_ip) {
+            system.born_host.clear();
+            // Writing to a String cannot fail.
+            let _ = write!(system.born_host, "{born_ip}");
+            self.last_born_host = Some(born_ip);
+        }
+
+        if self.last_store_host != Some(record.store_host) {
+            system.store_host = record.store_host.to_string();
+            self.last_store_host = Some(record.store_host);
+        }
+    }
 }
 
-/// [`properties`] of a text that is known to be UTF-8. The separators are ASCII.
+/// Like [`properties`], for text that is known to be UTF-8. Slicing it cannot split a character,
+/// because the separators are ASCII.
 fn text_properties(text: &str) -> impl Iterator<Item = (&str, &str)> {
     let part = move |bytes: &[u8]| {
         let start = bytes.as_ptr().addr() - text.as_ptr().addr();
@@ -477,8 +553,9 @@ fn set_optional(field: &mut Option<String>, value: Option<&str>) {
     }
 }
 
-/// How a client wants the digest of a body. All accept MD5, which Apache's proxy sends. CRC-32
-/// costs far less, but the clients compare its text and do not agree on it.
+/// The format in which a client expects the digest of a body. All clients accept MD5, which
+/// Apache's proxy sends. CRC-32 is far cheaper, but clients compare it as text and format it
+/// differently.
 #[derive(Clone, Copy, Default)]
 enum BodyDigestFormat {
     #[default]
@@ -488,7 +565,7 @@ enum BodyDigestFormat {
 }
 
 impl BodyDigestFormat {
-    /// `language` is the header `x-mq-language`.
+    /// Chooses the format for a client, by its `x-mq-language` header.
     fn of_client(language: &str) -> Self {
         match language {
             "JAVA" | "GO" => Self::Crc32 { width: 1 },
@@ -512,9 +589,11 @@ impl BodyDigestFormat {
     }
 }
 
-/// The body for a consumer, and its [`encoding`]. Not all gRPC clients can read what remoting
-/// producers compress, so it is decompressed here. If that fails, it is marked `GZIP`, as upstream
-/// marks every compression, so that no application takes it for the content.
+/// Returns the body to deliver, and its [`encoding`].
+///
+/// Not all gRPC clients can read what remoting producers compress, so the body is decompressed
+/// here. If that fails, it is marked `GZIP`, as upstream marks any compression, so that no
+/// application mistakes it for the content.
 fn body(flags: i32, stored: Bytes) -> (Bytes, i32) {
     if flags & sys_flag::COMPRESSED == 0 {
         return (stored, encoding::IDENTITY);
@@ -561,7 +640,7 @@ mod tests {
         .encode(&mut bytes)
         .unwrap();
 
-        // Nothing of the message before stays.
+        // No field of the previous message remains.
         let mut got = Message {
             user_properties: [("size".to_owned(), "1".to_owned())].into(),
             system_properties: Some(SystemProperties {

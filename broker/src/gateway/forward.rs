@@ -77,6 +77,7 @@ impl GrpcGateway {
                     .store(has_link, Ordering::Relaxed);
                 decision
             };
+
             match decision {
                 ForwardToMasterDecision::Local => return Ok(None),
                 ForwardToMasterDecision::Hold(delay) => tokio::time::sleep(delay).await,
@@ -86,7 +87,7 @@ impl GrpcGateway {
         }
     }
 
-    /// Returns the master's response if it is a success.
+    /// Forwards a request over `link`, and turns an unsuccessful response into an error.
     pub(super) async fn ask_master(
         &self,
         link: &Arc<MasterForwardingConnection>,
@@ -96,7 +97,8 @@ impl GrpcGateway {
         RequestError::check(link.send(&self.broker, principal, request).await?)
     }
 
-    /// Sends a message before it returns, so that the messages of a call keep their order.
+    /// Forwards a message to the master. The message is sent before this function returns, so that
+    /// the messages of a call keep their order.
     pub(super) fn send_to_master(
         &self,
         link: &Arc<MasterForwardingConnection>,
@@ -107,52 +109,67 @@ impl GrpcGateway {
     ) -> Result<impl Future<Output = Result<SendResultEntry, Status>> + Send + use<>, Status> {
         let broker = &self.broker;
         let mut properties = Vec::new();
-        let name = topic_of(message.topic.take())?;
-        let topic = broker.metadata.topics.get(&name);
-        let topic = topic.ok_or_else(|| super::topic_not_found(&name))?;
+        let topic_name = topic_of(message.topic.take())?;
+        let topic = broker.metadata.topics.get(&topic_name);
+        let topic = topic.ok_or_else(|| super::topic_not_found(&topic_name))?;
+
         let config = broker.node.config();
         let queue_id = owner::queue_id(queues, &message);
-        let sent = check_message(broker, &config, &topic, message, &mut properties)?;
-        if session.add_publication(principal, &name) {
+        let checked = check_message(broker, &config, &topic, message, &mut properties)?;
+        if session.add_publication(principal, &topic_name) {
             session.register(principal)?;
         }
+
         let header = SendMessageRequestHeader {
-            producer_group: name.clone(),
-            topic: name,
-            queue_id: queue_id.unwrap_or_else(|| sent.queue_id(&topic)),
-            sys_flag: sent.sys_flag(),
-            born_timestamp: sent.born_timestamp,
+            producer_group: topic_name.clone(),
+            topic: topic_name,
+            queue_id: queue_id.unwrap_or_else(|| checked.queue_id(&topic)),
+            sys_flag: checked.sys_flag(),
+            born_timestamp: checked.born_timestamp,
             properties: Some(String::from_utf8_lossy(&properties).into_owned()),
             ..SendMessageRequestHeader::default()
         };
         let request = RemotingCommand::request(request_code::SEND_MESSAGE)
             .for_physical_queue()
             .with_header(&header)
-            .with_body(sent.body);
+            .with_body(checked.body);
+
         let response = link.send(broker, principal, request);
-        let message_id = sent.message_id;
-        let is_half = sent.message_type == message_type::TRANSACTION;
+        let message_id = checked.message_id;
+        let is_half = checked.message_type == message_type::TRANSACTION;
         Ok(async move {
             let response = RequestError::check(response.await?)?;
-            let offset = response.ext("queueOffset").and_then(|o| o.parse().ok());
-            let (Some(id), Some(offset)) =
-                (response.ext("msgId").and_then(MessageId::parse), offset)
-            else {
-                let text = "the response of the master cannot be read";
-                return Err(Status::new(code::INTERNAL_SERVER_ERROR, text));
-            };
-            let transaction = is_half.then(|| TransactionId {
-                phy_offset: id.phy_offset,
-                queue_offset: offset,
-                message_id: message_id.as_str().into(),
-            });
-            Ok(SendResultEntry {
-                status: Some(Status::ok()),
-                transaction_id: transaction.map_or_else(String::new, |id| id.to_string()),
-                message_id,
-                offset,
-                recall_handle: response.ext("recallHandle").unwrap_or_default().to_owned(),
-            })
+            send_result_entry(&response, message_id, is_half)
         })
     }
+}
+
+/// Converts the master's successful response to a send into the result for a gRPC client.
+#[inline]
+fn send_result_entry(
+    response: &RemotingCommand,
+    message_id: String,
+    is_half_message: bool,
+) -> Result<SendResultEntry, Status> {
+    let queue_offset = response
+        .ext("queueOffset")
+        .and_then(|text| text.parse().ok());
+    let offset_id = response.ext("msgId").and_then(MessageId::parse);
+    let (Some(offset_id), Some(queue_offset)) = (offset_id, queue_offset) else {
+        let text = "the response of the master cannot be read";
+        return Err(Status::new(code::INTERNAL_SERVER_ERROR, text));
+    };
+
+    let transaction = is_half_message.then(|| TransactionId {
+        phy_offset: offset_id.phy_offset,
+        queue_offset,
+        message_id: message_id.as_str().into(),
+    });
+    Ok(SendResultEntry {
+        status: Some(Status::ok()),
+        transaction_id: transaction.map_or_else(String::new, |id| id.to_string()),
+        message_id,
+        offset: queue_offset,
+        recall_handle: response.ext("recallHandle").unwrap_or_default().to_owned(),
+    })
 }

@@ -1,4 +1,4 @@
-//! The calls of consumers of lite topics that other consumers do not have.
+//! The gRPC calls that only consumers of lite topics make.
 
 use std::sync::Arc;
 
@@ -70,6 +70,7 @@ impl GrpcGateway {
         let session = self.session(caller)?;
         let code = request_code::LITE_SUBSCRIPTION_CTL;
         let subject = self.consumer(caller, code, request.group, request.topic)?;
+
         let action = action_of(request.action)?;
         if action == LiteSubscriptionAction::PartialAdd {
             let config = self.broker.node.config();
@@ -77,6 +78,7 @@ impl GrpcGateway {
                 messages::check_lite_topic(&config, name)?;
             }
         }
+
         let change = LiteSubscriptionChange {
             action,
             client_id: caller.call.client_id().to_owned(),
@@ -85,13 +87,14 @@ impl GrpcGateway {
             lite_topic_set: request.lite_topic_set.into_iter().collect(),
             offset_option: request.offset_option.and_then(offset_option_of),
         };
-        let _in_order = session.lite_subscription_lock.lock().await;
+
+        let _order_guard = session.lite_subscription_lock.lock().await;
         self.change_lite_subscriptions_everywhere(caller, &session, change)
             .await?;
         Ok(SyncLiteSubscriptionResponse::default())
     }
 
-    /// Carries out an authorized change in this broker group.
+    /// Applies an authorized subscription change in this broker group.
     pub(super) async fn change_lite_subscriptions(
         &self,
         caller: &GrpcCaller,

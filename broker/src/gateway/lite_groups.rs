@@ -1,6 +1,6 @@
-//! Consumers of lite topics that take one broker for the whole cluster, as they can with a proxy.
-//! Most clients send their subscriptions only to the endpoint that they were given, and simple
-//! consumers receive only from the first broker of the route.
+//! Serves consumers of lite topics that treat one broker as the whole cluster, as they can with a
+//! proxy. Most clients send their subscriptions only to the endpoint that they were given, and
+//! simple consumers receive only from the first broker of the route.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,11 +28,11 @@ use crate::forward::{
 };
 use crate::request_error::{RequestError, no_memory_for_poll};
 
-/// How long a change of subscriptions waits for a group that need not confirm it. One that misses
-/// it gets the client's next complete set, within 30 s.
+/// How long a subscription change waits for a broker group that need not confirm it. A group that
+/// misses the change gets the client's next complete set within 30 s.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
-/// Pause of a simple consumer's receive after no group had a message. It cannot wait at all groups
-/// at once, because each would lease messages to it.
+/// How long a simple consumer's receive call pauses after no broker group had a message. It cannot
+/// long-poll all groups at once, because each of them would lease messages to it.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 /// The first version of Java's client that is known to subscribe at every broker.
 const JAVA_SUBSCRIBES_EVERYWHERE: [u32; 3] = [5, 2, 2];
@@ -57,9 +57,11 @@ impl GrpcGateway {
             .collect()
     }
 
-    /// Carries out an authorized change in all groups, because a lite topic can have unread
-    /// messages at a former owner. A new subscription fails unless its owner has it. The owner
-    /// comes first, so that a subscription that fails evicts nobody in the other groups.
+    /// Applies an authorized subscription change in all broker groups, because a lite topic can
+    /// have unread messages at a former owner.
+    ///
+    /// A new subscription fails unless the group that owns the lite topic accepts it. The owner is
+    /// asked first, so that a failed subscription evicts nobody in the other groups.
     pub(super) async fn change_lite_subscriptions_everywhere(
         &self,
         caller: &GrpcCaller,
@@ -73,102 +75,120 @@ impl GrpcGateway {
                 .change_lite_subscriptions(caller, session, change)
                 .await;
         }
-        let required: BTreeSet<String> = match parent {
+
+        // Find the other groups that must confirm the change.
+        let required_groups: BTreeSet<String> = match parent {
             // The client's endpoint can lead to any broker.
             None => self.other_groups(&change.topic).await,
             Some(parent) if change.action == LiteSubscriptionAction::PartialAdd => {
                 let parent = self.after_first_round(parent).await?;
-                let names = change.lite_topic_set.iter();
-                names
+                change
+                    .lite_topic_set
+                    .iter()
                     .filter_map(|name| Some(parent.order_queues()?.owner(name)?.0.to_owned()))
                     .filter(|owner| owner != self.broker.node.name())
                     .collect()
             }
             Some(_) => BTreeSet::new(),
         };
-        if !has_parent && required.is_empty() {
+        if !has_parent && required_groups.is_empty() {
             return Err(topic_not_found(&change.topic));
         }
-        let topic = change.topic.clone();
-        let principal = self.signer(caller);
+
+        let topic = &change.topic.clone();
+        let principal = &self.signer(caller);
         let body = LiteSubscriptionCtlRequestBody {
             subscription_set: vec![change.clone()],
         };
-        let request = RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL);
-        let request = forwarded_request(&request.json_body(&body));
-        let topic = &topic;
-        let principal = &principal;
-        let request = &request;
-        let ask = |group: String| async move {
+        let request = &forwarded_request(
+            &RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL).json_body(&body),
+        );
+        let apply_in = |group: String| async move {
             let link = self
                 .master_connections
                 .get(&self.broker, topic, &group)
                 .await?;
-            let asking = self.ask_master(&link, principal, request.clone());
-            asking.await.map(drop)
+            self.ask_master(&link, principal, request.clone())
+                .await
+                .map(drop)
         };
-        for outcome in join_all(required.iter().cloned().map(ask)).await {
+
+        for outcome in join_all(required_groups.iter().cloned().map(apply_in)).await {
             outcome?;
         }
         if has_parent {
             self.change_lite_subscriptions(caller, session, change)
                 .await?;
         }
-        let tell = |group: String| async move {
-            let outcome = timeout(OPTIONAL_WAIT, ask(group.clone())).await;
+
+        // The remaining groups are updated on a best-effort basis.
+        let try_apply_in = |group: String| async move {
+            let outcome = timeout(OPTIONAL_WAIT, apply_in(group.clone())).await;
             if let Ok(Err(RequestError { remark, .. })) = outcome {
                 tracing::debug!(group, remark, "a group has not changed subscriptions");
             }
         };
-        let optional = &self.other_groups(topic).await - &required;
-        join_all(optional.into_iter().map(tell)).await;
+        let optional_groups = &self.other_groups(topic).await - &required_groups;
+        join_all(optional_groups.into_iter().map(try_apply_in)).await;
         Ok(())
     }
 
-    /// Receives for any consumer. A simple one of lite topics asks all groups in turn.
+    /// Serves a receive call of any consumer. For a simple consumer of lite topics, it asks all
+    /// broker groups in turn.
     pub(super) async fn receive(
         &self,
         caller: &GrpcCaller,
         mut request: ReceiveMessageRequest,
     ) -> Result<ReceiveMessageStream, Status> {
         if let Some(queue) = &mut request.message_queue {
-            (queue.broker, queue.accept_message_types) = (None, Vec::new());
+            queue.broker = None;
+            queue.accept_message_types = Vec::new();
         }
-        // A request that goes to another broker is copied once.
+
+        // Reserve twice the size, because a request that goes to another broker is copied once.
         let bytes = 2 * request.encoded_len() + caller.call.excess_bytes();
         let memory = self.broker.node.memory.reserve_for_poll(bytes);
         let _memory = memory.ok_or_else(no_memory_for_poll)?;
-        let session = caller.session.as_ref().filter(|_| !request.auto_renew);
-        match session.filter(|s| s.is_lite_consumer() && s.is_simple_consumer()) {
+
+        let lite_simple_session = caller.session.as_ref().filter(|session| {
+            !request.auto_renew && session.is_lite_consumer() && session.is_simple_consumer()
+        });
+        match lite_simple_session {
             Some(session) => Box::pin(self.receive_in_turn(caller, session, request)).await,
             None => self.receive_at(caller, request, None).await,
         }
     }
 
+    /// Asks this broker group and the others in turn, without long polling, until one of them has
+    /// messages or the call's poll time is over.
     async fn receive_in_turn(
         &self,
         caller: &GrpcCaller,
         session: &GrpcSession,
         mut request: ReceiveMessageRequest,
     ) -> Result<ReceiveMessageStream, Status> {
-        let asked = request
+        let requested_ms = request
             .long_polling_timeout
             .as_ref()
             .map(|time| time.millis());
-        let until = Instant::now() + poll_time(asked, caller.call.timeout());
+        let deadline = Instant::now() + poll_time(requested_ms, caller.call.timeout());
+
         let queue = request.message_queue.as_ref();
         let topic = self.user_topic(queue.and_then(|queue| queue.topic.clone()))?;
-        let others = self.other_groups(&topic).await;
-        if others.is_empty() {
+        let other_groups = self.other_groups(&topic).await;
+        if other_groups.is_empty() {
             return self.receive_at(caller, request, None).await;
         }
+
+        // `None` stands for this broker group. Each call starts at the next group.
         let mut groups: Vec<Option<&str>> = vec![None];
-        groups.extend(others.iter().map(|name| Some(name.as_str())));
-        let first = session
+        groups.extend(other_groups.iter().map(|name| Some(name.as_str())));
+        let first_index = session
             .receive_round_robin_counter
             .fetch_add(1, Ordering::Relaxed)
             % groups.len();
-        groups.rotate_left(first);
+        groups.rotate_left(first_index);
+
         request.long_polling_timeout = Some(Duration::ZERO.into());
         loop {
             for &group in &groups {
@@ -179,13 +199,17 @@ impl GrpcGateway {
                         .await
                         .unwrap_or_else(|_| Err(no_message())),
                 };
-                // A group that is away does not hold up the others.
-                let goes_on = [code::MESSAGE_NOT_FOUND, code::HA_NOT_AVAILABLE];
-                if !received.as_ref().is_err_and(|e| goes_on.contains(&e.code)) {
+                // A group that is empty or unavailable does not hold up the others.
+                let skipped_codes = [code::MESSAGE_NOT_FOUND, code::HA_NOT_AVAILABLE];
+                if !received
+                    .as_ref()
+                    .is_err_and(|e| skipped_codes.contains(&e.code))
+                {
                     return received;
                 }
             }
-            if Instant::now() + RECEIVE_PAUSE >= until || !session.is_open() {
+
+            if Instant::now() + RECEIVE_PAUSE >= deadline || !session.is_open() {
                 return Err(no_message());
             }
             tokio::time::sleep(RECEIVE_PAUSE).await;

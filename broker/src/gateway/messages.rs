@@ -1,5 +1,5 @@
-//! Translates sent messages, codes and ids from gRPC to the broker's forms. Everything here is a
-//! function over data.
+//! Translates sent messages, status codes and ids between their gRPC form and the broker's. All
+//! functions here are pure.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,12 +20,12 @@ use protocol::{lite, response_code};
 use crate::request_error::RequestError;
 use crate::send::put::validate_lite_topic;
 
-/// Limits for the properties of users, as in upstream.
+/// Limits on the number and the total size of user properties, as in upstream.
 const MAX_PROPERTIES: usize = 128;
 const MAX_PROPERTY_BYTES: usize = 16 * 1024;
 /// A message group must be shorter than this.
 const MAX_GROUP_BYTES: usize = 64;
-/// Longest list of delays that is computed. Doubled times reach their limit long before.
+/// The most retry delays that are computed. Delays that double reach their maximum long before.
 pub(super) const MAX_RETRY_DELAYS: usize = 64;
 
 pub(super) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
@@ -33,10 +33,12 @@ pub(super) const BORN_HOST: &str = "__BORNHOST";
 const BORN_TIMESTAMP: &str = "BORN_TIMESTAMP";
 pub(super) const PRIORITY: &str = "_SYS_MSG_PRIORITY_";
 
-/// Reserved properties with which a sender would ask for something. They are refused in a new
-/// message, so that the wish is not ignored. Apache's proxy hands out the sharding key as a user
-/// property (`MessageConst.STRING_HASH_SET` lacks it), so that one is only dropped.
-const OF_SENDER: &[&str] = &[
+/// Reserved properties with which a sender would request a feature. A new message that has one as a
+/// user property is rejected, so that the request is not silently ignored.
+///
+/// The sharding key is not listed, and so is only dropped: Apache's proxy delivers it as a user
+/// property (`MessageConst.STRING_HASH_SET` lacks it).
+const SENDER_OPTIONS: &[&str] = &[
     property::KEYS,
     property::TAGS,
     property::UNIQ_KEY,
@@ -50,7 +52,8 @@ const OF_SENDER: &[&str] = &[
     store::TIMER_DEL_UNIQKEY,
 ];
 
-/// Properties that users cannot set and do not get, in addition to those with their own fields.
+/// Names that are neither accepted nor delivered as user properties. Some of these properties have
+/// their own fields in [`SystemProperties`].
 pub(super) const RESERVED: &[&str] = &[
     property::KEYS,
     property::TAGS,
@@ -113,7 +116,7 @@ pub(super) const RESERVED: &[&str] = &[
     "TIMER_DELAY_LEVEL",
 ];
 
-/// A checked message as the broker stores it.
+/// A validated message, in the form in which the broker stores it.
 #[derive(Debug)]
 pub(super) struct ValidatedGrpcMessage {
     pub(super) message_id: String,
@@ -127,7 +130,7 @@ pub(super) struct ValidatedGrpcMessage {
 }
 
 impl ValidatedGrpcMessage {
-    /// The queue of its message group among those of this broker; -1 for any.
+    /// The queue on this broker to which the message group maps; -1 (any queue) without a group.
     pub(super) fn queue_id(&self, topic: &Topic) -> i32 {
         let group = self.message_group.as_deref();
         let queues = topic.config.write_queue_nums;
@@ -142,90 +145,149 @@ impl ValidatedGrpcMessage {
     }
 }
 
-/// Checks a message in the same order as upstream. `most` is the limit for its body. Its properties
-/// replace the content of `text`.
+/// Validates a message, with the checks in the same order as upstream. The encoded properties of
+/// the message replace the content of `properties`.
 pub(super) fn validate_message(
     topic: &str,
     message: Message,
-    most: usize,
-    text: &mut Vec<u8>,
+    max_body_bytes: usize,
+    properties: &mut Vec<u8>,
 ) -> Result<ValidatedGrpcMessage, Status> {
-    let refuse = |code, text: &str| Err(Status::new(code, text));
     let mut system = message.system_properties.unwrap_or_default();
-    let mut users = message.user_properties;
-    // Go's client sends what the application has set, also if that is empty.
-    for optional in [
+    let mut user_properties = message.user_properties;
+    drop_empty_fields(&mut system);
+
+    let body = decode_body(message.body, system.body_encoding, max_body_bytes)?;
+    if user_properties
+        .keys()
+        .any(|name| RESERVED.contains(&&**name))
+    {
+        drop_reserved(&mut user_properties, &mut system)?;
+    }
+    check_user_properties(&user_properties, &system)?;
+    check_system_properties(&system)?;
+
+    let kind = message_type_of(&system);
+    let born_timestamp = system.born_timestamp.as_ref().map(Timestamp::millis);
+    properties.clear();
+    for (name, value) in &user_properties {
+        push_property(properties, name, value.as_bytes());
+    }
+    push_system_properties(properties, topic, &system, kind, born_timestamp);
+
+    Ok(ValidatedGrpcMessage {
+        message_id: system.message_id,
+        body,
+        born_timestamp: born_timestamp.unwrap_or(0),
+        message_type: kind,
+        message_group: system.message_group,
+        lite_topic: system.lite_topic,
+    })
+}
+
+/// Treats empty strings as absent. The Go client sends whatever the application has set, even if it
+/// is empty.
+#[inline]
+fn drop_empty_fields(system: &mut SystemProperties) {
+    for field in [
         &mut system.tag,
         &mut system.message_group,
         &mut system.lite_topic,
     ] {
-        optional.take_if(|text| text.is_empty());
+        field.take_if(|text| text.is_empty());
     }
     system.keys.retain(|key| !key.is_empty());
-    if message.body.is_empty() {
-        return refuse(code::MESSAGE_BODY_EMPTY, "the body of the message is empty");
+}
+
+/// Returns the uncompressed body. Fails if it is empty, corrupted or longer than `max_bytes`.
+#[inline]
+fn decode_body(body: Bytes, body_encoding: i32, max_bytes: usize) -> Result<Bytes, Status> {
+    if body.is_empty() {
+        return Err(Status::new(
+            code::MESSAGE_BODY_EMPTY,
+            "the body of the message is empty",
+        ));
     }
-    let body = match system.body_encoding {
+
+    let plain_body = match body_encoding {
+        // One byte more than the limit is enough to detect a body that is too large.
         encoding::GZIP => {
-            unpack(GzDecoder::new(&*message.body), most as u64 + 1).map_err(|_| {
+            read_at_most(GzDecoder::new(&*body), max_bytes as u64 + 1).map_err(|_| {
                 Status::new(
                     code::MESSAGE_CORRUPTED,
                     "the body of the message cannot be decompressed",
                 )
             })?
         }
-        _ => message.body,
+        _ => body,
     };
-    if body.len() > most {
-        return refuse(
+
+    if plain_body.len() > max_bytes {
+        return Err(Status::new(
             code::MESSAGE_BODY_TOO_LARGE,
-            &format!("the body of a message may have {most} bytes"),
-        );
+            format!("the body of a message may have {max_bytes} bytes"),
+        ));
     }
-    if users.keys().any(|name| RESERVED.contains(&&**name)) {
-        drop_reserved(&mut users, &mut system)?;
-    }
-    let users = &users;
-    let own = users.iter().map(|(name, value)| name.len() + value.len());
-    let keys = system.keys.iter().map(String::len);
-    let tag = system.tag.as_ref().map_or(0, String::len);
-    let bytes = own.chain(keys).sum::<usize>() + tag;
-    if users.len() > MAX_PROPERTIES || bytes > MAX_PROPERTY_BYTES {
-        return refuse(
+    Ok(plain_body)
+}
+
+/// Checks the number, size and characters of the user properties. The tag and the keys count
+/// towards the size.
+#[inline]
+fn check_user_properties(
+    user_properties: &BTreeMap<String, String>,
+    system: &SystemProperties,
+) -> Result<(), Status> {
+    let property_sizes = user_properties
+        .iter()
+        .map(|(name, value)| name.len() + value.len());
+    let key_sizes = system.keys.iter().map(String::len);
+    let tag_size = system.tag.as_ref().map_or(0, String::len);
+    let total_bytes = property_sizes.chain(key_sizes).sum::<usize>() + tag_size;
+    if user_properties.len() > MAX_PROPERTIES || total_bytes > MAX_PROPERTY_BYTES {
+        return Err(Status::new(
             code::MESSAGE_PROPERTIES_TOO_LARGE,
-            &format!(
+            format!(
                 "a message may have {MAX_PROPERTIES} properties with {MAX_PROPERTY_BYTES} bytes"
             ),
-        );
+        ));
     }
-    for (name, value) in users {
-        if name.is_empty() || is_controlled(name) || is_controlled(value) {
-            return refuse(
+
+    for (name, value) in user_properties {
+        if name.is_empty() || has_control_char(name) || has_control_char(value) {
+            return Err(Status::new(
                 code::ILLEGAL_MESSAGE_PROPERTY_KEY,
-                &format!("the property {name:?} has no name, or a control character"),
-            );
+                format!("the property {name:?} has no name, or a control character"),
+            ));
         }
     }
+    Ok(())
+}
+
+/// Checks the tag, the keys, the message group, the id and the priority.
+#[inline]
+fn check_system_properties(system: &SystemProperties) -> Result<(), Status> {
+    let refuse = |code, text: &str| Err(Status::new(code, text));
+    let is_illegal = |text: &str| text.trim().is_empty() || has_control_char(text);
+
     if let Some(tag) = &system.tag
-        && (tag.trim().is_empty() || tag.contains('|') || is_controlled(tag))
+        && (is_illegal(tag) || tag.contains('|'))
     {
         return refuse(
             code::ILLEGAL_MESSAGE_TAG,
             "a tag may not be blank, and may not contain | or control characters",
         );
     }
-    if system
-        .keys
-        .iter()
-        .any(|key| key.trim().is_empty() || is_controlled(key))
-    {
+
+    if system.keys.iter().any(|key| is_illegal(key)) {
         return refuse(
             code::ILLEGAL_MESSAGE_KEY,
             "a key may not be blank, and may not contain control characters",
         );
     }
+
     if let Some(group) = &system.message_group
-        && (group.trim().is_empty() || group.len() >= MAX_GROUP_BYTES || is_controlled(group))
+        && (group.len() >= MAX_GROUP_BYTES || is_illegal(group))
     {
         return refuse(
             code::ILLEGAL_MESSAGE_GROUP,
@@ -235,112 +297,132 @@ pub(super) fn validate_message(
             ),
         );
     }
-    if system.message_id.trim().is_empty() || is_controlled(&system.message_id) {
+
+    if is_illegal(&system.message_id) {
         return refuse(code::ILLEGAL_MESSAGE_ID, "the message has no id");
     }
-    let kind = match &system {
-        system if system.message_type == message_type::TRANSACTION => message_type::TRANSACTION,
-        system if system.delivery_timestamp.is_some() => message_type::DELAY,
-        system if system.message_group.is_some() => message_type::FIFO,
-        system if system.priority.is_some() => message_type::PRIORITY,
-        system if system.lite_topic.is_some() => message_type::LITE,
-        _ => message_type::NORMAL,
-    };
     if system.priority.is_some_and(|priority| priority < 0) {
         return refuse(code::BAD_REQUEST, "a priority may not be negative");
     }
-    text.clear();
-    for (name, value) in users {
-        push_property(text, name, value.as_bytes());
+    Ok(())
+}
+
+/// Derives the [`message_type`] from the fields that are set. The declared type is trusted only for
+/// transactions.
+#[inline]
+fn message_type_of(system: &SystemProperties) -> i32 {
+    if system.message_type == message_type::TRANSACTION {
+        message_type::TRANSACTION
+    } else if system.delivery_timestamp.is_some() {
+        message_type::DELAY
+    } else if system.message_group.is_some() {
+        message_type::FIFO
+    } else if system.priority.is_some() {
+        message_type::PRIORITY
+    } else if system.lite_topic.is_some() {
+        message_type::LITE
+    } else {
+        message_type::NORMAL
     }
-    let is_half = kind == message_type::TRANSACTION;
-    let immunity = system.orphaned_transaction_recovery_duration;
-    let immunity = immunity.map(|time| time.seconds).filter(|time| *time > 0);
-    let born = system.born_timestamp.as_ref().map(Timestamp::millis);
-    let is_clean = |value: &str| !is_controlled(value);
+}
+
+/// Encodes the system properties under their remoting names. `kind` is the [`message_type`].
+#[inline]
+fn push_system_properties(
+    properties: &mut Vec<u8>,
+    topic: &str,
+    system: &SystemProperties,
+    kind: i32,
+    born_timestamp: Option<i64>,
+) {
+    let is_half_message = kind == message_type::TRANSACTION;
+
+    // An invalid trace context or born host is dropped instead of failing the message.
+    let trace_context = system
+        .trace_context
+        .as_deref()
+        .filter(|text| !has_control_char(text));
+    let born_host = Some(&*system.born_host).filter(|text| !has_control_char(text));
     for (name, value) in [
         (property::UNIQ_KEY, Some(&*system.message_id)),
         (property::TAGS, system.tag.as_deref()),
         (property::KEYS, Some(&*system.keys.join(" "))),
-        (property::TRAN_MSG, is_half.then_some("true")),
+        (property::TRAN_MSG, is_half_message.then_some("true")),
         (property::SHARDING_KEY, system.message_group.as_deref()),
         (lite::LITE_TOPIC_PROPERTY, system.lite_topic.as_deref()),
         (property::PGROUP, Some(topic)),
-        (
-            TRACE_CONTEXT,
-            system
-                .trace_context
-                .as_deref()
-                .filter(|value| is_clean(value)),
-        ),
-        (
-            BORN_HOST,
-            Some(&*system.born_host).filter(|value| is_clean(value)),
-        ),
+        (TRACE_CONTEXT, trace_context),
+        (BORN_HOST, born_host),
     ] {
-        push_property(text, name, value.unwrap_or_default().as_bytes());
+        push_property(properties, name, value.unwrap_or_default().as_bytes());
     }
+
+    let immunity_seconds = match &system.orphaned_transaction_recovery_duration {
+        Some(immunity) if is_half_message && immunity.seconds > 0 => Some(immunity.seconds),
+        _ => None,
+    };
+    let deliver_at_ms = system.delivery_timestamp.as_ref().map(Timestamp::millis);
     for (name, number) in [
-        (
-            property::CHECK_IMMUNITY_TIME_IN_SECONDS,
-            immunity.filter(|_| is_half),
-        ),
-        (
-            property::TIMER_DELIVER_MS,
-            system.delivery_timestamp.as_ref().map(Timestamp::millis),
-        ),
+        (property::CHECK_IMMUNITY_TIME_IN_SECONDS, immunity_seconds),
+        (property::TIMER_DELIVER_MS, deliver_at_ms),
         (PRIORITY, system.priority.map(i64::from)),
-        (BORN_TIMESTAMP, born),
+        (BORN_TIMESTAMP, born_timestamp),
     ] {
         if let Some(number) = number {
-            push_property(text, name, itoa::Buffer::new().format(number).as_bytes());
+            push_property(
+                properties,
+                name,
+                itoa::Buffer::new().format(number).as_bytes(),
+            );
         }
     }
-    Ok(ValidatedGrpcMessage {
-        message_id: system.message_id,
-        body,
-        born_timestamp: born.unwrap_or(0),
-        message_type: kind,
-        message_group: system.message_group,
-        lite_topic: system.lite_topic,
-    })
 }
 
-/// Removes the reserved properties, which a consumed message has when it is sent on. Its tag and
-/// keys move to their fields, unless these are set.
+/// Removes the reserved user properties, which a message has if an application consumes and resends
+/// it. Its tag and keys move to their own fields, unless those are set. Fails if a new message has
+/// one of the [`SENDER_OPTIONS`].
 #[cold]
 fn drop_reserved(
-    users: &mut BTreeMap<String, String>,
+    user_properties: &mut BTreeMap<String, String>,
     system: &mut SystemProperties,
 ) -> Result<(), Status> {
     // Brokers add this to every message.
-    let was_consumed = users.contains_key(property::CLUSTER);
-    let wish = OF_SENDER.iter().find(|name| users.contains_key(**name));
-    if let Some(name) = wish.filter(|_| !was_consumed) {
+    let was_consumed = user_properties.contains_key(property::CLUSTER);
+    if !was_consumed
+        && let Some(name) = SENDER_OPTIONS
+            .iter()
+            .find(|name| user_properties.contains_key(**name))
+    {
         return Err(Status::new(
             code::ILLEGAL_MESSAGE_PROPERTY_KEY,
             format!("the property {name:?} is reserved"),
         ));
     }
+
     if system.tag.is_none() {
-        system.tag = users.remove(property::TAGS);
+        system.tag = user_properties.remove(property::TAGS);
     }
-    if let Some(keys) = users.get(property::KEYS).filter(|_| system.keys.is_empty()) {
+    if system.keys.is_empty()
+        && let Some(keys) = user_properties.get(property::KEYS)
+    {
         system.keys = keys.split_whitespace().map(str::to_owned).collect();
     }
-    users.retain(|name, _| !RESERVED.contains(&&**name));
+
+    user_properties.retain(|name, _| !RESERVED.contains(&&**name));
     Ok(())
 }
 
 /// Whether the text has a control character. Printable ASCII, the usual case, is not decoded.
-fn is_controlled(text: &str) -> bool {
-    let is_printable = |all, byte| all & matches!(byte, b' '..=b'~');
-    !text.bytes().fold(true, is_printable) && text.chars().any(char::is_control)
+fn has_control_char(text: &str) -> bool {
+    let is_printable_ascii = text
+        .bytes()
+        .fold(true, |so_far, byte| so_far & matches!(byte, b' '..=b'~'));
+    !is_printable_ascii && text.chars().any(char::is_control)
 }
 
-fn unpack(packed: impl Read, most: u64) -> std::io::Result<Bytes> {
+fn read_at_most(reader: impl Read, max_bytes: u64) -> std::io::Result<Bytes> {
     let mut body = Vec::new();
-    packed.take(most).read_to_end(&mut body)?;
+    reader.take(max_bytes).read_to_end(&mut body)?;
     Ok(body.into())
 }
 
@@ -349,7 +431,7 @@ pub(super) fn check_lite_topic(config: &BrokerConfig, name: &str) -> Result<(), 
         .map_err(|error| Status::new(code::ILLEGAL_LITE_TOPIC, error.to_string()))
 }
 
-/// The types of messages that a topic takes, by its attribute `message.type`.
+/// The message types that a topic accepts, given the value of its `message.type` attribute.
 pub(super) fn accepted_message_types(attribute: Option<&str>) -> &'static [i32] {
     match attribute {
         Some("FIFO") => &[message_type::FIFO],
@@ -367,29 +449,35 @@ pub(super) fn accepted_message_types(attribute: Option<&str>) -> &'static [i32] 
     }
 }
 
-/// When a failed message comes again, by a group's retry policy; `None` if the delay levels decide
-/// (upstream `CustomizedRetryPolicy`, `ExponentialRetryPolicy`). Clients use the last time for all
-/// further attempts.
+/// The delay in ms before each redelivery of a failed message, according to a group's retry policy;
+/// `None` if the delay levels apply (upstream `CustomizedRetryPolicy`, `ExponentialRetryPolicy`).
+/// Clients use the last delay for all further attempts.
 pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
     const LONGEST_MS: f64 = 2.0 * 3_600_000.0;
+
     if policy["type"] != "EXPONENTIAL" {
-        let next = policy["customizedRetryPolicy"]["next"].as_array()?;
-        let next: Vec<i64> = next.iter().filter_map(serde_json::Value::as_i64).collect();
-        return (!next.is_empty()).then_some(next);
+        let entries = policy["customizedRetryPolicy"]["next"].as_array()?;
+        let delays: Vec<i64> = entries
+            .iter()
+            .filter_map(serde_json::Value::as_i64)
+            .collect();
+        return (!delays.is_empty()).then_some(delays);
     }
+
     let field = |name: &str, default: f64| {
         let value = policy["exponentialRetryPolicy"][name].as_f64();
         value.unwrap_or(default)
     };
     let max = field("max", LONGEST_MS);
     let multiplier = field("multiplier", 2.0).max(1.0);
-    let mut next = vec![field("initial", 5_000.0).min(max)];
-    while let Some(last) = next.last().filter(|last| **last < max)
-        && next.len() < MAX_RETRY_DELAYS
+
+    let mut delays = vec![field("initial", 5_000.0).min(max)];
+    while let Some(last) = delays.last().filter(|last| **last < max)
+        && delays.len() < MAX_RETRY_DELAYS
     {
-        next.push((last * multiplier).min(max));
+        delays.push((last * multiplier).min(max));
     }
-    Some(next.into_iter().map(|time| time as i64).collect())
+    Some(delays.into_iter().map(|time| time as i64).collect())
 }
 
 pub(super) fn failed(status: Status) -> SendResultEntry {
@@ -400,8 +488,8 @@ pub(super) fn failed(status: Status) -> SendResultEntry {
 }
 
 impl From<RequestError> for Status {
-    fn from(refused: RequestError) -> Self {
-        let translated = match refused.code {
+    fn from(error: RequestError) -> Self {
+        let grpc_code = match error.code {
             response_code::SYSTEM_BUSY
             | response_code::FLOW_CONTROL
             | response_code::POLLING_FULL => code::TOO_MANY_REQUESTS,
@@ -410,7 +498,7 @@ impl From<RequestError> for Status {
             response_code::SLAVE_NOT_AVAILABLE | response_code::SERVICE_NOT_AVAILABLE => {
                 code::HA_NOT_AVAILABLE
             }
-            response_code::MESSAGE_ILLEGAL if refused.is_illegal_delivery_time => {
+            response_code::MESSAGE_ILLEGAL if error.is_illegal_delivery_time => {
                 code::ILLEGAL_DELIVERY_TIME
             }
             response_code::MESSAGE_ILLEGAL | response_code::INVALID_PARAMETER => code::BAD_REQUEST,
@@ -427,11 +515,11 @@ impl From<RequestError> for Status {
             }
             _ => code::INTERNAL_SERVER_ERROR,
         };
-        Self::new(translated, refused.remark)
+        Self::new(grpc_code, error.remark)
     }
 }
 
-/// Where the half message of a transaction is, and its id.
+/// The transaction id that gRPC clients get: the location and the message id of the half message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TransactionId<'a> {
     pub(super) phy_offset: i64,
@@ -461,7 +549,7 @@ impl<'a> TransactionId<'a> {
     }
 }
 
-/// A duration in ms for the interface.
+/// Converts milliseconds to a protobuf duration.
 pub(super) fn duration(millis: i64) -> message::Duration {
     std::time::Duration::from_millis(millis.unsigned_abs()).into()
 }

@@ -1,10 +1,11 @@
-//! Serves gRPC clients (5.x): decodes their calls into the typed requests that remoting clients use
-//! too (`docs/adr/0009-typed-requests.md`). [`producer`] and [`consumer`] have the calls,
-//! [`session`] what the broker knows of a client; [`messages`], [`delivery`] and [`route`]
-//! translate.
+//! Serves gRPC clients (5.x) by decoding their calls into the typed requests that remoting clients
+//! use too (`docs/adr/0009-typed-requests.md`). [`producer`] and [`consumer`] implement the calls,
+//! and [`session`] holds the state of each client. [`messages`], [`delivery`] and [`route`]
+//! translate between the gRPC types and the broker's.
 //!
-//! All calls of a connection run in its task. Clients outside of the brokers' network use the port
-//! of a listener, whose responses have the external addresses that the name servers know.
+//! All calls of a connection run in that connection's task. Clients outside the brokers' network
+//! connect to the port of an external listener, whose responses contain the external addresses that
+//! the name servers know.
 
 mod consumer;
 mod delivery;
@@ -36,6 +37,7 @@ use grpc::{
     GrpcAuthenticationError, GrpcCallContext, GrpcError, GrpcRequestStream,
     GrpcResponseChunkStream, GrpcServerLimits, code,
 };
+use protocol::namespace::Namespace;
 use protocol::request_code;
 use remoting::signature::SigningKey;
 use remoting::{IgnoredNamespaceLog, SignInThrottle};
@@ -53,18 +55,18 @@ use crate::context::BrokerContext;
 use crate::forward::{GroupLinkPool, MasterConnectionsByBrokerName};
 use crate::request_error::RequestError;
 
-/// Longest request: 32 messages of 4 MiB, as in upstream.
+/// The maximum size of a request: 32 messages of 4 MiB, as in upstream.
 const REQUEST_BYTES: usize = 130 << 20;
-/// Calls of a connection at the same time.
+/// The most calls that one connection may have in flight.
 const MAX_CONCURRENT_CALLS: u32 = 10_000;
 /// How long calls may go on after a shutdown was requested.
 const LINGER: Duration = Duration::from_secs(1);
-/// Commands that may wait for a client.
+/// The most telemetry commands that may be queued for one client.
 const MAX_QUEUED_COMMANDS: usize = 1_024;
-/// Longest client id, and longest name of a user, that a session keeps.
+/// The maximum length of the client id and of the user name, both of which a session stores.
 const MAX_NAME_BYTES: usize = 1_024;
 
-/// What all sessions share.
+/// The gRPC service of one port, with the state that all its sessions share.
 struct GrpcGateway {
     broker: Arc<BrokerState>,
     group_commit: Arc<GroupCommit>,
@@ -72,7 +74,8 @@ struct GrpcGateway {
     endpoint_resolver: BrokerGrpcEndpointResolver,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
-    /// For changes of subscriptions, which no quota slows down.
+    /// Connections for forwarding subscription changes. They are shared, because no quota delays
+    /// such requests.
     master_connections: MasterConnectionsByBrokerName,
     tracer: Option<MessageTracer>,
     group_links: Arc<GroupLinkPool>,
@@ -81,7 +84,8 @@ struct GrpcGateway {
     ignored_namespaces: Arc<IgnoredNamespaceLog>,
 }
 
-/// Sessions by user and client id. A user cannot reach the session of another with the same id.
+/// Sessions by user and client id. A user cannot reach another user's session by using the same
+/// client id.
 #[derive(Default)]
 struct GrpcSessionTable {
     by_user: HashMap<Box<str>, HashMap<Box<str>, Arc<GrpcSession>>>,
@@ -89,6 +93,7 @@ struct GrpcSessionTable {
 }
 
 impl GrpcSessionTable {
+    /// The caller's session, if it has one that is still open.
     fn open(&self, call: &GrpcCallContext) -> Option<Arc<GrpcSession>> {
         let session = self.by_user.get(call.access_key())?.get(call.client_id())?;
         session.is_open().then(|| Arc::clone(session))
@@ -102,16 +107,16 @@ impl GrpcSessionTable {
             .collect()
     }
 
-    /// Returns the session that it replaces.
+    /// Adds the caller's session. Returns the session that it replaces, if any.
     fn insert(
         &mut self,
         call: &GrpcCallContext,
         session: Arc<GrpcSession>,
     ) -> Option<Arc<GrpcSession>> {
-        let of_user = self.by_user.entry(call.access_key().into()).or_default();
-        let before = of_user.insert(call.client_id().into(), session);
-        self.len += usize::from(before.is_none());
-        before
+        let user_sessions = self.by_user.entry(call.access_key().into()).or_default();
+        let replaced = user_sessions.insert(call.client_id().into(), session);
+        self.len += usize::from(replaced.is_none());
+        replaced
     }
 
     /// Removes the closed sessions and returns them.
@@ -131,12 +136,12 @@ impl GrpcSessionTable {
 struct GrpcCaller {
     call: GrpcCallContext,
     principal: Principal,
-    /// Its session, if it had one when the call began.
+    /// The caller's session, if it had one when the call began.
     session: Option<Arc<GrpcSession>>,
 }
 
-/// Serves gRPC clients until `stop` is cancelled. `external`: the entry of `externalListeners` to
-/// which this port belongs.
+/// Serves gRPC clients until `stop` is cancelled. `external` is the entry of `externalListeners` to
+/// which this port belongs, if any.
 pub(crate) async fn serve(
     context: Arc<BrokerContext>,
     listener: TcpListener,
@@ -144,17 +149,19 @@ pub(crate) async fn serve(
     stop: CancellationToken,
 ) {
     let broker = Arc::clone(&context.state);
-    let remoting = broker.node.listen_address();
-    let raw = &broker.node.settings.raw_config;
-    let connections = usize::try_from(raw.max_connections).unwrap_or(1);
-    let requires_tls = external.as_ref().and_then(|own| own.requires_tls);
+    let remoting_address = broker.node.listen_address();
+    let config = &broker.node.settings.raw_config;
+    let max_connections = usize::try_from(config.max_connections).unwrap_or(1);
+    let requires_tls = external.as_ref().and_then(|listener| listener.requires_tls);
+
     let gateway = Arc::new(GrpcGateway {
         endpoint_resolver: BrokerGrpcEndpointResolver {
-            grpc_port_offset: i32::from(raw.grpc_server_port) - i32::from(remoting.port()),
-            listener: external.map(|own| own.name),
+            grpc_port_offset: i32::from(config.grpc_server_port)
+                - i32::from(remoting_address.port()),
+            listener: external.map(|listener| listener.name),
         },
         authorizer: Authorizer::of(&broker),
-        max_sessions: connections,
+        max_sessions: max_connections,
         sessions: RwLock::default(),
         master_connections: MasterConnectionsByBrokerName::default(),
         group_links: Arc::clone(&context.group_links),
@@ -165,14 +172,16 @@ pub(crate) async fn serve(
         tracer: MessageTracer::of(&broker),
         broker,
     });
+
     let limits = GrpcServerLimits {
-        max_connections: connections,
+        max_connections,
         max_requests_per_connection: MAX_CONCURRENT_CALLS,
         max_request_bytes: REQUEST_BYTES,
         shutdown_grace_period: LINGER,
         memory: gateway.broker.node.memory.clone(),
         event_loop: gateway.broker.event_loop.clone(),
     };
+
     let tls = Arc::clone(&gateway.broker.node.tls);
     let proxies = gateway.broker.node.settings.trusted_proxies.clone();
     let accept = move |mut stream, peer| {
@@ -180,28 +189,34 @@ pub(crate) async fn serve(
         let proxies = proxies.clone();
         async move {
             let client = proxies.client_address(&mut stream, peer).await?;
-            Some((tls.accept_or_log(stream, requires_tls).await.ok()?, client))
+            let stream = tls.accept_or_log(stream, requires_tls).await.ok()?;
+            Some((stream, client))
         }
     };
     let serving = grpc::serve(listener, accept, limits, Arc::clone(&gateway), stop.clone());
+
     let renewing = async {
         while tokio::time::timeout(TICK, stop.cancelled()).await.is_err() {
             gateway.tick();
         }
+
+        // On shutdown, log who holds the remaining leases, so that the next master renews them.
         for session in gateway.sessions.read().all() {
             session.record_holder(usize::MAX);
             session.close();
         }
     };
+
     let tracing = async {
         if let Some(tracer) = &gateway.tracer {
             tracer.run(&gateway.group_commit, &stop).await;
         }
     };
+
     tokio::join!(serving, renewing, tracing);
 }
 
-/// Responses that say in a field whether the call has succeeded.
+/// A response that reports the outcome of the call in its `status` field.
 trait GrpcResponseWithStatus: Default {
     fn with(self, status: Status) -> Self;
 }
@@ -222,6 +237,7 @@ answers! {
     ForwardMessageToDeadLetterQueueResponse EndTransactionResponse RecallMessageResponse SyncLiteSubscriptionResponse
 }
 
+/// Builds the response of a call from its result.
 fn answer<A: GrpcResponseWithStatus>(result: Result<A, Status>) -> A {
     match result {
         Ok(answer) => answer.with(Status::ok()),
@@ -229,12 +245,12 @@ fn answer<A: GrpcResponseWithStatus>(result: Result<A, Status>) -> A {
     }
 }
 
-/// The status of a call with several outcomes.
-fn combined_status<'a>(mut all: impl Iterator<Item = &'a Option<Status>>) -> Status {
-    let Some(Some(first)) = all.next() else {
+/// The overall status of a call that has one status for each entry.
+fn combined_status<'a>(mut statuses: impl Iterator<Item = &'a Option<Status>>) -> Status {
+    let Some(Some(first)) = statuses.next() else {
         return Status::new(code::BAD_REQUEST, "the request is empty");
     };
-    if all.all(|other| other.as_ref().is_some_and(|other| other.code == first.code)) {
+    if statuses.all(|other| other.as_ref().is_some_and(|other| other.code == first.code)) {
         first.clone()
     } else {
         Status::new(code::MULTIPLE_RESULTS, "see the entries")
@@ -261,7 +277,7 @@ fn group_of(resource: Option<Resource>) -> Result<String, Status> {
     }
 }
 
-/// The filter of a subscription: its type in remoting, and the expression.
+/// The filter of a subscription: the remoting name of its type, and its expression.
 fn filter_of(filter: Option<&FilterExpression>) -> (&'static str, &str) {
     match filter {
         Some(expression) if expression.kind == filter::SQL => ("SQL92", &expression.expression),
@@ -276,7 +292,7 @@ fn topic_not_found(topic: &str) -> Status {
 }
 
 impl GrpcGateway {
-    /// The name of a topic that is no system topic.
+    /// Validates the name of a topic, and rejects system topics.
     fn user_topic(&self, resource: Option<Resource>) -> Result<String, Status> {
         let name = topic_of(resource)?;
         if self.broker.metadata.topics.is_system_topic(&name) {
@@ -286,7 +302,7 @@ impl GrpcGateway {
         }
     }
 
-    /// The caller's session, which is opened if it has none.
+    /// Returns the caller's session, and opens one if it has none.
     fn session(&self, caller: &GrpcCaller) -> Result<Arc<GrpcSession>, Status> {
         let session = match caller.session.as_ref().filter(|session| session.is_open()) {
             Some(session) => Arc::clone(session),
@@ -307,49 +323,65 @@ impl GrpcGateway {
             let text = format!("the client id and the access key may have {MAX_NAME_BYTES} bytes");
             return Err(Status::new(code::BAD_REQUEST, text));
         }
+
         let mut sessions = self.sessions.write();
         if let Some(session) = sessions.open(call) {
             return Ok(session);
         }
+
         if sessions.len >= self.max_sessions {
             let text = "the broker has too many clients";
             return Err(Status::new(code::TOO_MANY_REQUESTS, text));
         }
-        let own = sessions
+        let user_sessions = sessions
             .by_user
             .get(call.access_key())
             .map_or(0, HashMap::len);
-        if principal.user().is_some() && own >= user_share(self.max_sessions, sessions.len - own) {
+        let other_sessions = sessions.len - user_sessions;
+        if principal.user().is_some()
+            && user_sessions >= user_share(self.max_sessions, other_sessions)
+        {
             let text = "this user has its share of the broker's clients (maxConnections), and the rest is kept for others";
             return Err(Status::new(code::TOO_MANY_REQUESTS, text));
         }
-        let session = GrpcSession::open(&self.broker, call, principal, &self.group_links);
-        let session = Arc::new(session);
-        let before = sessions.insert(call, Arc::clone(&session));
+
+        let session = Arc::new(GrpcSession::open(
+            &self.broker,
+            call,
+            principal,
+            &self.group_links,
+        ));
+        let replaced = sessions.insert(call, Arc::clone(&session));
         drop(sessions);
-        if let Some(closed) = before {
+
+        // Renewing a closed session makes its leases expire soon.
+        if let Some(closed) = replaced {
             closed.renew();
         }
         Ok(session)
     }
 
-    /// The principal to name to another broker. While access control is turned on, that one may ask
-    /// for a user before this broker does.
+    /// The principal on whose behalf a request is forwarded to another broker. While access control
+    /// is being rolled out, that broker may already require a user although this one does not.
     fn signer(&self, caller: &GrpcCaller) -> Principal {
-        let is_signed = self.authorizer.is_none() && !caller.call.access_key().is_empty();
-        let authorizer = is_signed.then(|| Authorizer::while_permissive(&self.broker));
-        authorizer
-            .flatten()
-            .and_then(|authorizer| verify(&authorizer, &caller.call, None).ok())
-            .unwrap_or_else(|| caller.principal.clone())
+        let has_unverified_signature =
+            self.authorizer.is_none() && !caller.call.access_key().is_empty();
+        if has_unverified_signature
+            && let Some(authorizer) = Authorizer::while_permissive(&self.broker)
+            && let Ok(principal) = verify(&authorizer, &caller.call, None)
+        {
+            return principal;
+        }
+        caller.principal.clone()
     }
 
-    /// `None` unless the calls of this client leave a message trace.
+    /// The tracer for this caller; `None` if its calls leave no message trace.
     #[inline]
     fn tracer<'a>(&'a self, caller: &'a GrpcCaller) -> Option<ClientTracer<'a>> {
         self.tracer.as_ref()?.for_client(&caller.principal)
     }
 
+    /// Converts a failed authentication to its gRPC error. A failed sign-in also gets a delay.
     #[cold]
     fn refusal(&self, refused: RequestError) -> GrpcAuthenticationError {
         let mut error =
@@ -362,10 +394,12 @@ impl GrpcGateway {
         error
     }
 
+    /// Does the periodic work of all sessions, and removes the closed ones.
     fn tick(&self) {
-        let all = self.sessions.read().all();
-        all.iter().for_each(|session| session.tick());
-        // One may have been closed after its tick.
+        let sessions_to_tick = self.sessions.read().all();
+        sessions_to_tick.iter().for_each(|session| session.tick());
+
+        // A session may have been closed after its tick, with leases that still have to expire.
         let closed = self.sessions.write().take_closed();
         closed.iter().for_each(|session| session.renew());
     }
@@ -375,8 +409,9 @@ impl GrpcGateway {
         config.is_some_and(|config| config.consume_message_orderly)
     }
 
-    /// Registers a client with its settings and returns the decisions of the broker. They do not
-    /// repeat the client's lists, because they may have to wait for it.
+    /// Registers a client with the settings that it has reported, and returns the settings that the
+    /// broker has chosen. The reply does not echo the client's lists of topics, because it may stay
+    /// in memory until the client reads it.
     async fn negotiate_settings(
         &self,
         session: &Arc<GrpcSession>,
@@ -387,68 +422,107 @@ impl GrpcGateway {
         if let Some(namespace) = &namespace {
             session.set_namespace(namespace);
         }
-        let principal = &caller.principal;
-        let mut settings = Settings {
+
+        let mut reply = Settings {
             client_type: reported.client_type,
             request_timeout: reported.request_timeout,
             metric: Some(Metric::default()),
             ..Settings::default()
         };
         if let Some(Publishing { topics, .. }) = reported.publishing {
-            for topic in topics {
-                session.add_publication(principal, &topic_of(Some(topic))?);
-            }
-            session.heartbeat(principal).await?;
-            let config = self.broker.node.config();
-            let publishing = settings.publishing.insert(Publishing::default());
-            publishing.max_body_size = config.max_message_size;
-            publishing.validate_message_type = config.enable_topic_message_type_check;
-            settings.backoff_policy = Some(producer_backoff());
-        } else if let Some(wanted) = reported.subscription {
-            let group = group_of(wanted.group)?;
-            let membership = principal.authorize(ConsumerGroupAclRequest(group.clone()))?;
-            let entries = &wanted.subscriptions;
-            let mut subjects = Vec::new();
-            for entry in entries {
-                let group = Some(Resource::named(&group));
-                let topic = entry.topic.clone();
-                subjects.push(self.consumer(caller, request_code::HEART_BEAT, group, topic)?);
-            }
-            let mut subscriptions = Vec::new();
-            for (subject, entry) in subjects.iter().zip(entries) {
-                subscriptions.push((subject, filter_of(entry.expression.as_ref())));
-            }
-            let kind = reported.client_type.unwrap_or_default();
-            session.join_group(&membership, kind, &subscriptions)?;
-            session.heartbeat(principal).await?;
-            let subscription = settings.subscription.insert(Subscription::default());
-            subscription.group = Some(Resource::named(&group));
-            namespace::strip(namespace.as_ref(), &mut subscription.group);
-            if session.is_lite_consumer() {
-                subscription.lite_subscription_quota = Some(self.lite_quota(&group));
-                subscription.max_lite_topic_size =
-                    Some(self.broker.node.config().max_lite_topic_size);
-            }
-            subscription.fifo = Some(self.is_ordered(&group));
-            subscription.receive_batch_size = i32::try_from(MAX_BATCH).ok();
-            subscription.long_polling_timeout = Some(MAX_POLL.into());
-            settings.backoff_policy = Some(self.consumer_backoff(&group, &caller.call));
+            self.register_producer(session, &caller.principal, topics, &mut reply)
+                .await?;
+        } else if let Some(subscription) = reported.subscription {
+            self.register_consumer(
+                session,
+                caller,
+                namespace.as_ref(),
+                subscription,
+                &mut reply,
+            )
+            .await?;
         } else {
             return Err(Status::new(
                 code::BAD_REQUEST,
                 "the settings must have publishing or subscription",
             ));
         }
-        Ok(settings)
+        Ok(reply)
     }
 
-    /// A message that a push consumer could not handle comes again after these times.
+    /// Registers a producer of `topics`, and adds the settings for producers to `reply`.
+    async fn register_producer(
+        &self,
+        session: &Arc<GrpcSession>,
+        principal: &Principal,
+        topics: Vec<Resource>,
+        reply: &mut Settings,
+    ) -> Result<(), Status> {
+        for topic in topics {
+            session.add_publication(principal, &topic_of(Some(topic))?);
+        }
+        session.heartbeat(principal).await?;
+
+        let config = self.broker.node.config();
+        let publishing = reply.publishing.insert(Publishing::default());
+        publishing.max_body_size = config.max_message_size;
+        publishing.validate_message_type = config.enable_topic_message_type_check;
+        reply.backoff_policy = Some(producer_backoff());
+        Ok(())
+    }
+
+    /// Registers a consumer with its subscriptions, and adds the settings for its group to `reply`,
+    /// which must already have the client type.
+    async fn register_consumer(
+        &self,
+        session: &Arc<GrpcSession>,
+        caller: &GrpcCaller,
+        client_namespace: Option<&Namespace>,
+        reported: Subscription,
+        reply: &mut Settings,
+    ) -> Result<(), Status> {
+        let principal = &caller.principal;
+        let group = group_of(reported.group)?;
+        let membership = principal.authorize(ConsumerGroupAclRequest(group.clone()))?;
+
+        // Authorize all topics before any of them is registered.
+        let entries = &reported.subscriptions;
+        let mut authorizations = Vec::new();
+        for entry in entries {
+            let group = Some(Resource::named(&group));
+            let topic = entry.topic.clone();
+            authorizations.push(self.consumer(caller, request_code::HEART_BEAT, group, topic)?);
+        }
+
+        let mut subscriptions = Vec::new();
+        for (authorization, entry) in authorizations.iter().zip(entries) {
+            subscriptions.push((authorization, filter_of(entry.expression.as_ref())));
+        }
+        let kind = reply.client_type.unwrap_or_default();
+        session.join_group(&membership, kind, &subscriptions)?;
+        session.heartbeat(principal).await?;
+
+        let subscription = reply.subscription.insert(Subscription::default());
+        subscription.group = Some(Resource::named(&group));
+        namespace::strip(client_namespace, &mut subscription.group);
+        if session.is_lite_consumer() {
+            subscription.lite_subscription_quota = Some(self.lite_quota(&group));
+            subscription.max_lite_topic_size = Some(self.broker.node.config().max_lite_topic_size);
+        }
+        subscription.fifo = Some(self.is_ordered(&group));
+        subscription.receive_batch_size = i32::try_from(MAX_BATCH).ok();
+        subscription.long_polling_timeout = Some(MAX_POLL.into());
+        reply.backoff_policy = Some(self.consumer_backoff(&group, &caller.call));
+        Ok(())
+    }
+
+    /// The delays after which a message is redelivered if a push consumer fails to process it.
     fn consumer_backoff(&self, group: &str, call: &GrpcCallContext) -> RetryPolicy {
         let config = self.broker.metadata.groups.find(group);
-        let own = config
+        let group_delays_ms = config
             .as_ref()
             .and_then(|config| messages::retry_times(&config.group_retry_policy));
-        let delays_ms = own.unwrap_or_else(|| {
+        let delays_ms = group_delays_ms.unwrap_or_else(|| {
             let levels = self.broker.schedule.levels();
             (1..=levels.max())
                 .map(|level| levels.delay_ms(level))
@@ -477,7 +551,7 @@ fn verify(
     authorizer.authenticate(0, caller, is_signed, previous)
 }
 
-/// How producers repeat a send that has failed.
+/// The policy with which producers retry a failed send request.
 fn producer_backoff() -> RetryPolicy {
     RetryPolicy {
         max_attempts: 3,
@@ -499,6 +573,7 @@ impl grpc::MessagingService for GrpcGateway {
             let text = "the header x-mq-client-id is missing";
             return Err(Status::new(code::CLIENT_ID_REQUIRED, text).into());
         }
+
         let principal = match &self.authorizer {
             None => Principal::unrestricted(call.peer()),
             Some(authorizer) => {
@@ -506,6 +581,7 @@ impl grpc::MessagingService for GrpcGateway {
                 verify(authorizer, &call, previous).map_err(|refused| self.refusal(refused))?
             }
         };
+
         Ok(GrpcCaller {
             call,
             principal,
@@ -515,13 +591,15 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn query_route(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: QueryRouteRequest,
     ) -> QueryRouteResponse {
-        let found = async {
-            let namespace = self.qualify(&from, &mut request)?;
-            // Java's client tries the addresses in their order. Others take turns, or use only one.
-            let lists_members = from.call.language() == "JAVA";
+        let routing = async {
+            let namespace = self.qualify(&caller, &mut request)?;
+
+            // The Java client tries the addresses in order, so it can be given all members of a
+            // group. Other clients rotate through them, or use only one.
+            let lists_members = caller.call.language() == "JAVA";
             let topic = self.user_topic(request.topic)?;
             let mut message_queues = route::queues(
                 &self.broker,
@@ -531,14 +609,16 @@ impl grpc::MessagingService for GrpcGateway {
                 request.endpoints,
             )
             .await?;
-            // A simple consumer asks one queue after the other, and would wait at each of an empty
-            // broker.
-            if from
+
+            // A simple consumer polls one queue after the other, and would wait at every queue of
+            // an empty broker. So it gets one entry for each broker.
+            if caller
                 .session
                 .is_some_and(|session| session.is_simple_consumer())
             {
                 message_queues = route::assigned(message_queues, false);
             }
+
             for queue in &mut message_queues {
                 namespace::strip(namespace.as_ref(), &mut queue.topic);
             }
@@ -547,19 +627,21 @@ impl grpc::MessagingService for GrpcGateway {
                 ..QueryRouteResponse::default()
             })
         };
-        answer(found.await)
+        answer(routing.await)
     }
 
     async fn query_assignment(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: QueryAssignmentRequest,
     ) -> QueryAssignmentResponse {
-        let found = async {
-            let namespace = self.qualify(&from, &mut request)?;
+        let assigning = async {
+            let namespace = self.qualify(&caller, &mut request)?;
             let group = group_of(request.group)?;
-            // Only the master renews leases, and push consumers ask again every 5 s.
             let topic = self.user_topic(request.topic)?;
+
+            // List only masters: no other member renews leases, and push consumers ask again every
+            // 5 s.
             let queues = route::queues(
                 &self.broker,
                 &self.endpoint_resolver,
@@ -568,17 +650,18 @@ impl grpc::MessagingService for GrpcGateway {
                 request.endpoints,
             )
             .await?;
-            let assigned = route::assigned(
-                queues,
-                self.is_ordered(&group) && !self.is_bound(&group, &topic),
-            );
+
+            let assigns_single_queues = self.is_ordered(&group) && !self.is_bound(&group, &topic);
+            let assigned = route::assigned(queues, assigns_single_queues);
+
             if assigned.is_empty() {
                 return Err(Status::new(code::FORBIDDEN, "no queue can be read"));
             }
+
             let assignment = |mut queue: MessageQueue| {
                 namespace::strip(namespace.as_ref(), &mut queue.topic);
                 Assignment {
-                    message_queue: Some(route::named_for(from.call.language(), queue)),
+                    message_queue: Some(route::named_for(caller.call.language(), queue)),
                 }
             };
             Ok(QueryAssignmentResponse {
@@ -586,38 +669,38 @@ impl grpc::MessagingService for GrpcGateway {
                 ..QueryAssignmentResponse::default()
             })
         };
-        answer(found.await)
+        answer(assigning.await)
     }
 
     async fn heartbeat(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: HeartbeatRequest,
     ) -> HeartbeatResponse {
-        let done = async {
-            self.qualify(&from, &mut request)?;
-            let session = self.session(&from)?;
+        let registering = async {
+            self.qualify(&caller, &mut request)?;
+            let session = self.session(&caller)?;
             if let Some(group) = request.group.filter(|group| !group.name.is_empty()) {
-                let group = from
+                let group = caller
                     .principal
                     .authorize(ConsumerGroupAclRequest(group.name))?;
                 session.join_group(&group, request.client_type, &[])?;
             }
-            session.heartbeat(&from.principal).await?;
+            session.heartbeat(&caller.principal).await?;
             Ok(HeartbeatResponse::default())
         };
-        answer(done.await)
+        answer(registering.await)
     }
 
     async fn notify_client_termination(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         _: NotifyClientTerminationRequest,
     ) -> NotifyClientTerminationResponse {
-        if let Some(session) = from.session {
+        if let Some(session) = caller.session {
             session.close();
             session.end_lite_subscriptions();
-            // Others get soon what the client has not handled.
+            // Shortens the leases, so that other consumers soon get the unprocessed messages.
             session.renew();
         }
         answer(Ok(NotifyClientTerminationResponse::default()))
@@ -625,25 +708,28 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn send_message(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: SendMessageRequest,
     ) -> SendMessageResponse {
-        if let Err(refused) = self.qualify_send(&from, &mut request) {
+        if let Err(refused) = self.qualify_send(&caller, &mut request) {
             let status = Some(refused);
             let entries = Vec::new();
             return SendMessageResponse { status, entries };
         }
-        let traced = self.tracer(&from).map(|tracer| {
+
+        let traced = self.tracer(&caller).map(|tracer| {
             let records = tracer.sending(&request.messages);
             (tracer, records)
         });
-        let (status, entries) = match self.send(&from, request).await {
+
+        let (status, entries) = match self.send(&caller, request).await {
             Ok(entries) => (
                 combined_status(entries.iter().map(|entry| &entry.status)),
                 entries,
             ),
             Err(status) => (status, Vec::new()),
         };
+
         if let Some((tracer, records)) = traced {
             tracer.sent(records, &entries);
         }
@@ -653,32 +739,35 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn receive_message(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: ReceiveMessageRequest,
     ) -> Result<GrpcResponseChunkStream, Status> {
-        let namespace = self.qualify(&from, &mut request)?;
+        let namespace = self.qualify(&caller, &mut request)?;
+
         let traced = self
-            .tracer(&from)
+            .tracer(&caller)
             .and_then(|tracer| Some((tracer, request.group.clone()?)));
-        let messages = self.receive(&from, request).await?;
+        let messages = self.receive(&caller, request).await?;
         if let Some((tracer, group)) = traced {
             tracer.received(&group.name, &messages);
         }
-        let messages = messages.for_client(from.call.language(), namespace.as_ref());
+
+        let messages = messages.for_client(caller.call.language(), namespace.as_ref());
         Ok(Box::new(messages))
     }
 
     async fn ack_message(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: AckMessageRequest,
     ) -> AckMessageResponse {
-        if let Err(refused) = self.qualify(&from, &mut request) {
+        if let Err(refused) = self.qualify(&caller, &mut request) {
             let status = Some(refused);
             let entries = Vec::new();
             return AckMessageResponse { status, entries };
         }
-        let (status, entries) = match self.acknowledge(&from, request).await {
+
+        let (status, entries) = match self.acknowledge(&caller, request).await {
             Ok(entries) => (
                 combined_status(entries.iter().map(|entry| &entry.status)),
                 entries,
@@ -691,62 +780,62 @@ impl grpc::MessagingService for GrpcGateway {
 
     async fn change_invisible_duration(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: ChangeInvisibleDurationRequest,
     ) -> ChangeInvisibleDurationResponse {
-        answer(match self.qualify(&from, &mut request) {
-            Ok(_) => self.change_invisible_time(&from, request).await,
+        answer(match self.qualify(&caller, &mut request) {
+            Ok(_) => self.change_invisible_time(&caller, request).await,
             Err(refused) => Err(refused),
         })
     }
 
     async fn forward_to_dead_letter_queue(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: ForwardMessageToDeadLetterQueueRequest,
     ) -> ForwardMessageToDeadLetterQueueResponse {
-        answer(match self.qualify(&from, &mut request) {
-            Ok(_) => self.move_to_dlq(&from, request).await,
+        answer(match self.qualify(&caller, &mut request) {
+            Ok(_) => self.move_to_dlq(&caller, request).await,
             Err(refused) => Err(refused),
         })
     }
 
     async fn end_transaction(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: EndTransactionRequest,
     ) -> EndTransactionResponse {
-        answer(match self.qualify(&from, &mut request) {
-            Ok(_) => self.end(&from, request).await,
+        answer(match self.qualify(&caller, &mut request) {
+            Ok(_) => self.end(&caller, request).await,
             Err(refused) => Err(refused),
         })
     }
 
     async fn recall_message(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: RecallMessageRequest,
     ) -> RecallMessageResponse {
-        answer(match self.qualify(&from, &mut request) {
-            Ok(_) => self.recall(&from, request).await,
+        answer(match self.qualify(&caller, &mut request) {
+            Ok(_) => self.recall(&caller, request).await,
             Err(refused) => Err(refused),
         })
     }
 
     async fn sync_lite_subscription(
         &self,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut request: SyncLiteSubscriptionRequest,
     ) -> SyncLiteSubscriptionResponse {
-        answer(match self.qualify(&from, &mut request) {
-            Ok(_) => self.sync_lite(&from, request).await,
+        answer(match self.qualify(&caller, &mut request) {
+            Ok(_) => self.sync_lite(&caller, request).await,
             Err(refused) => Err(refused),
         })
     }
 
     async fn telemetry(
         self: Arc<Self>,
-        from: GrpcCaller,
+        caller: GrpcCaller,
         mut reports: GrpcRequestStream,
     ) -> Result<grpc::TelemetryCommandStream, GrpcError> {
         let refuse = |status: Status| GrpcError::invalid_argument(status.message);
@@ -754,27 +843,31 @@ impl grpc::MessagingService for GrpcGateway {
             .broker
             .node
             .memory
-            .reserve_for_poll(from.call.excess_bytes())
+            .reserve_for_poll(caller.call.excess_bytes())
             .ok_or_else(|| {
                 GrpcError::resource_exhausted("no memory for the headers of this call")
             })?;
-        let session = self.session(&from).map_err(refuse)?;
-        let (commands, stream) = mpsc::channel(MAX_QUEUED_COMMANDS);
-        // The next report is read when the client has taken the reply to this one.
+        let session = self.session(&caller).map_err(refuse)?;
+
+        let (commands, queued_commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        // Without a buffer, the next report is read only after the client has taken the previous
+        // reply.
         let (mut reply, replies) = mpsc::channel(0);
         session.attach(commands.clone());
+
         runtime::task::spawn(async move {
             while let Ok(Some(report)) = reports.next::<TelemetryCommand>().await {
-                // Responses of the client to other commands have no effect here.
+                // Only settings matter. The client's responses to other commands are ignored.
                 let Some(settings) = report.settings else {
                     continue;
                 };
-                let settled = self
-                    .negotiate_settings(&session, &from, settings)
+
+                let negotiated = self
+                    .negotiate_settings(&session, &caller, settings)
                     .await
                     .map_err(refuse);
-                let is_refused = settled.is_err();
-                let command = settled.map(|settings| TelemetryCommand {
+                let is_refused = negotiated.is_err();
+                let command = negotiated.map(|settings| TelemetryCommand {
                     status: Some(Status::ok()),
                     settings: Some(settings),
                     ..TelemetryCommand::default()
@@ -783,9 +876,11 @@ impl grpc::MessagingService for GrpcGateway {
                     break;
                 }
             }
+
             session.detach(&commands);
             drop(memory);
         });
-        Ok(futures::stream::select(replies, stream).boxed())
+
+        Ok(futures::stream::select(replies, queued_commands).boxed())
     }
 }

@@ -59,11 +59,11 @@ impl NamesResources for SendMessageRequest {
 
 impl NamesResources for ReceiveMessageRequest {
     fn resources(&mut self) -> impl Iterator<Item = (ResourceKind, &mut Resource)> {
-        let polled = self
+        let polled_topic = self
             .message_queue
             .as_mut()
             .and_then(|queue| queue.topic.as_mut());
-        polled
+        polled_topic
             .map(topic)
             .into_iter()
             .chain(self.group.as_mut().map(group))
@@ -72,25 +72,30 @@ impl NamesResources for ReceiveMessageRequest {
 
 impl NamesResources for Settings {
     fn resources(&mut self) -> impl Iterator<Item = (ResourceKind, &mut Resource)> {
-        let published = self.publishing.iter_mut().flat_map(|own| &mut own.topics);
-        let consumed = self.subscription.iter_mut().flat_map(|own| {
-            let entries = own.subscriptions.iter_mut();
+        let published = self
+            .publishing
+            .iter_mut()
+            .flat_map(|publishing| &mut publishing.topics);
+        let consumed = self.subscription.iter_mut().flat_map(|subscription| {
+            let entries = subscription.subscriptions.iter_mut();
             let topics = entries.filter_map(|entry| entry.topic.as_mut().map(topic));
-            topics.chain(own.group.as_mut().map(group))
+            topics.chain(subscription.group.as_mut().map(group))
         });
         published.map(topic).chain(consumed)
     }
 }
 
 impl GrpcGateway {
-    /// Qualifies the names in a request, and returns the namespace in which it is served.
+    /// Prefixes the topic and group names in a request with the client's namespace. Returns that
+    /// namespace, or `None` if the request is served without one.
     #[inline]
     pub(super) fn qualify(
         &self,
         caller: &GrpcCaller,
         request: &mut impl NamesResources,
     ) -> Result<Option<Namespace>, Status> {
-        // For the warning it is enough to look at a client's calls until it has a session.
+        // If namespaces are ignored, only a warning is logged. For that it is enough to inspect a
+        // client's calls until it has a session.
         if !self.separates_namespaces && caller.session.is_some() {
             return Ok(None);
         }
@@ -104,21 +109,23 @@ impl GrpcGateway {
         resources: Vec<(ResourceKind, &mut Resource)>,
     ) -> Result<Option<Namespace>, Status> {
         let refuse = |error: NamespaceError| Status::new(code::BAD_REQUEST, error.to_string());
-        let names = || {
+        let namespaces = || {
             resources
                 .iter()
-                .map(|(_, named)| &*named.resource_namespace)
+                .map(|(_, resource)| &*resource.resource_namespace)
                 .chain([caller.call.namespace()])
                 .filter(|name| !name.is_empty())
         };
-        let Some(name) = names().next() else {
+
+        let Some(name) = namespaces().next() else {
             return Ok(None);
         };
         if !self.separates_namespaces {
             self.ignored_namespaces.record(name, caller.call.peer());
             return Ok(None);
         }
-        if names().any(|other| other != name) {
+
+        if namespaces().any(|other| other != name) {
             let text = "a call may name only one namespace";
             return Err(Status::new(code::BAD_REQUEST, text));
         }
@@ -126,10 +133,11 @@ impl GrpcGateway {
         if resources.len() > MAX_NAMES_PER_REQUEST {
             return Err(refuse(NamespaceError::TooManyNames));
         }
-        for (kind, named) in resources {
-            named.name = match kind {
-                ResourceKind::Topic => namespace.qualify_topic(&named.name, None),
-                ResourceKind::Group => namespace.qualify_group(&named.name),
+
+        for (kind, resource) in resources {
+            resource.name = match kind {
+                ResourceKind::Topic => namespace.qualify_topic(&resource.name, None),
+                ResourceKind::Group => namespace.qualify_group(&resource.name),
             };
         }
         if let Some(session) = &caller.session {
@@ -138,7 +146,7 @@ impl GrpcGateway {
         Ok(Some(namespace))
     }
 
-    /// The same for a send, whose messages may also name light queues.
+    /// Like [`Self::qualify`], but also qualifies the light queues that the messages name.
     #[inline]
     pub(super) fn qualify_send(
         &self,
@@ -169,8 +177,8 @@ fn qualify_light_queues(namespace: &Namespace, messages: &mut [Message]) -> Resu
     Ok(())
 }
 
-/// Gives a resource of a response the client's name and namespace. Clients send the resource of a
-/// queue back as they have got it.
+/// Restores the client's unqualified name and its namespace in a resource of a response. Clients
+/// send a queue's resource back exactly as they received it.
 pub(super) fn strip(namespace: Option<&Namespace>, resource: &mut Option<Resource>) {
     if let (Some(namespace), Some(resource)) = (namespace, resource) {
         *resource = Resource {
@@ -180,7 +188,7 @@ pub(super) fn strip(namespace: Option<&Namespace>, resource: &mut Option<Resourc
     }
 }
 
-/// Gives the light queues of a delivered message the client's names.
+/// Removes the namespace from the names of the light queues in a delivered message.
 #[cold]
 pub(super) fn strip_light_queues(namespace: &Namespace, message: &mut Message) {
     if let Some(queues) = message.user_properties.get_mut(lite::QUEUES_PROPERTY) {

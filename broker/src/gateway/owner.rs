@@ -1,7 +1,9 @@
-//! Sends each message group and each lite topic to the broker group that owns it. Clients choose a
-//! broker by hashes that differ by language, or at random.
+//! Routes each message group and each lite topic to the broker group that owns it. Clients cannot
+//! be relied on for this: they choose a broker at random, or by hashes that differ between
+//! languages.
 //!
-//! The owner gets a remoting send with a queue id. It never chooses again, so nothing circles.
+//! The owner gets a remoting send request with an explicit queue id. It never routes the message
+//! again, so forwarding cannot loop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,10 +19,10 @@ use super::session::GrpcSession;
 use super::{GrpcCaller, GrpcGateway, topic_not_found};
 use crate::authorization::{AccessControlledRequest, AclResources, published};
 
-/// A client sends to this topic.
-struct PublishAuthorizationRequest<'a>(&'a str);
+/// A request for permission to send to the named topic.
+struct PublishAclRequest<'a>(&'a str);
 
-impl AccessControlledRequest for PublishAuthorizationRequest<'_> {
+impl AccessControlledRequest for PublishAclRequest<'_> {
     fn code(&self) -> i32 {
         request_code::SEND_MESSAGE_V2
     }
@@ -30,8 +32,8 @@ impl AccessControlledRequest for PublishAuthorizationRequest<'_> {
     }
 }
 
-/// The name that decides about the queue of a message. A half message has none, because its client
-/// ends the transaction at the broker to which it has sent it.
+/// The lite topic or message group that determines the queue of a message. A half message has no
+/// order key, because its client ends the transaction at the broker to which it sent the message.
 fn order_key(message: &Message) -> Option<&str> {
     let system = message.system_properties.as_ref()?;
     let keys = [&system.lite_topic, &system.message_group];
@@ -39,7 +41,7 @@ fn order_key(message: &Message) -> Option<&str> {
     (system.message_type != message_type::TRANSACTION).then_some(key.as_str())
 }
 
-/// The queue of a message in the group that owns it.
+/// The queue id of a message within the broker group that owns it.
 #[inline]
 pub(super) fn queue_id(queues: Option<&OrderTopicQueueCounts>, message: &Message) -> Option<i32> {
     Some(queues?.owner(order_key(message)?)?.1)
@@ -49,16 +51,19 @@ impl GrpcGateway {
     /// The topic of these messages, if one of them may belong to another broker group.
     #[inline]
     pub(super) fn placed_topic(&self, messages: &[Message]) -> Option<Arc<Topic>> {
-        let keyed = messages.iter().find(|one| order_key(one).is_some())?;
+        let keyed_message = messages
+            .iter()
+            .find(|message| order_key(message).is_some())?;
         let table = self.broker.metadata.topics.table();
-        let topic = table.get(&keyed.topic.as_ref()?.name)?;
+        let topic = table.get(&keyed_message.topic.as_ref()?.name)?;
         topic
             .order_queue_layout
             .is_some()
             .then(|| Arc::clone(topic))
     }
 
-    /// Returns an entry for each message.
+    /// Sends each message to the broker group that owns it. Returns one entry for each message, in
+    /// the order of the request.
     pub(super) async fn send_to_owners(
         &self,
         caller: &GrpcCaller,
@@ -70,13 +75,14 @@ impl GrpcGateway {
         let prepared = async {
             caller
                 .principal
-                .authorize(PublishAuthorizationRequest(topic.name()))?;
+                .authorize(PublishAclRequest(topic.name()))?;
             self.after_first_round(topic).await
         };
         let topic = match prepared.await {
             Ok(topic) => topic,
             Err(status) => return Ok(vec![failed(status); count]),
         };
+
         let Some(queues) = topic.order_queues() else {
             let text = "not all broker groups have told their queues of this topic yet";
             return Ok(vec![
@@ -84,52 +90,71 @@ impl GrpcGateway {
                 count
             ]);
         };
-        let own = self.broker.node.name();
-        let mut parts: BTreeMap<Option<&str>, (Vec<usize>, Vec<Message>)> = BTreeMap::new();
-        for (at, message) in messages.into_iter().enumerate() {
-            let owner = order_key(&message).map_or(Some(own), |key| Some(queues.owner(key)?.0));
-            let (places, part) = parts.entry(owner).or_default();
-            places.push(at);
-            part.push(message);
+
+        // Partition the messages by owner, and remember their indexes in the request.
+        let own_group = self.broker.node.name();
+        let mut batches: BTreeMap<Option<&str>, (Vec<usize>, Vec<Message>)> = BTreeMap::new();
+        for (index, message) in messages.into_iter().enumerate() {
+            let owner = match order_key(&message) {
+                Some(key) => queues.owner(key).map(|(group, _)| group),
+                None => Some(own_group),
+            };
+            let (indexes, batch) = batches.entry(owner).or_default();
+            indexes.push(index);
+            batch.push(message);
         }
+
         let mut entries = vec![SendResultEntry::default(); count];
-        for (owner, (places, part)) in parts {
-            let sent = match owner {
+        for (owner, (indexes, batch)) in batches {
+            let result = match owner {
                 None => Err(Status::new(code::FORBIDDEN, "no queue can be written")),
-                Some(owner) if owner == own => {
-                    self.send_to_own_group(caller, session, Some(queues), part)
+                Some(owner) if owner == own_group => {
+                    self.send_to_own_group(caller, session, Some(queues), batch)
                         .await
                 }
                 Some(owner) => {
-                    let sending = async {
-                        let _memory = self.reserve_for_wait(&part)?;
-                        let link = session
-                            .other_master_connections
-                            .get(&self.broker, topic.name(), owner)
-                            .await?;
-                        let all =
-                            self.send_all_to_master(&link, session, caller, Some(queues), part);
-                        Ok(all.await)
-                    };
-                    sending.await
+                    self.send_to_other_group(caller, session, topic.name(), owner, queues, batch)
+                        .await
                 }
             };
-            let sent = sent.unwrap_or_else(|status| vec![failed(status); places.len()]);
-            for (at, entry) in places.into_iter().zip(sent) {
-                entries[at] = entry;
+
+            let batch_entries = result.unwrap_or_else(|status| vec![failed(status); indexes.len()]);
+            for (index, entry) in indexes.into_iter().zip(batch_entries) {
+                entries[index] = entry;
             }
         }
         Ok(entries)
     }
 
-    /// The topic as it is after the round for its first use.
+    /// Forwards messages to the master of the broker group `owner`.
+    async fn send_to_other_group(
+        &self,
+        caller: &GrpcCaller,
+        session: &Arc<GrpcSession>,
+        topic: &str,
+        owner: &str,
+        queues: &OrderTopicQueueCounts,
+        messages: Vec<Message>,
+    ) -> Result<Vec<SendResultEntry>, Status> {
+        let _memory = self.reserve_for_wait(&messages)?;
+        let link = session
+            .other_master_connections
+            .get(&self.broker, topic, owner)
+            .await?;
+        let sending = self.send_all_to_master(&link, session, caller, Some(queues), messages);
+        Ok(sending.await)
+    }
+
+    /// Waits for the round of [`crate::layout`] that the first use of the topic has triggered,
+    /// or for a new round if the queue counts are still unknown. Returns the topic as it is
+    /// afterwards.
     pub(super) async fn after_first_round(&self, topic: Arc<Topic>) -> Result<Arc<Topic>, Status> {
         let topics = &self.broker.metadata.topics;
         let rounds = &topics.order_layout_sync_tracker;
-        if let Some(placement) = &topic.order_queue_layout {
-            let first = *placement.first_sync_round.get_or_init(|| rounds.request());
-            let round = match placement.queue_counts {
-                Some(_) => first,
+        if let Some(layout) = &topic.order_queue_layout {
+            let first_round = *layout.first_sync_round.get_or_init(|| rounds.request());
+            let round = match layout.queue_counts {
+                Some(_) => first_round,
                 None => rounds.request(),
             };
             rounds.wait(round).await;

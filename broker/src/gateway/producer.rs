@@ -1,4 +1,4 @@
-//! The calls of producers: send, end a transaction, recall.
+//! The gRPC calls of producers: sending messages, ending a transaction and recalling a message.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -45,24 +45,47 @@ use crate::send::quotas::{
 use crate::send::recall::{RecallRequest, recall};
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 
-/// Longest delay of a refusal while the master hands over. Clients repeat a send at once, and
-/// only twice.
+/// How long a rejection is held back while the master hands over its role. Clients retry
+/// immediately and only twice, so they would otherwise run out of attempts before there is a new
+/// master.
 const HANDOVER_WAIT: Duration = Duration::from_millis(500);
 
 thread_local! {
-    /// Reused for the next message: those of the appender, and the properties as text.
+    /// Buffers that are reused between messages: the appender's, and one for the encoded
+    /// properties.
     static BUFFERS: RefCell<(PutMessageBuffers, Vec<u8>)> = RefCell::default();
 }
 
-/// A message that is appended, and what its entry in the response waits for.
-struct GrpcSendAwaitingDurability {
+/// An appended message whose response entry waits until the message is durable.
+struct PendingSend {
     response_entry_index: usize,
     durability: ResponseDurabilityRequirement,
-    /// Success, or that no slave has the message.
+    /// `SUCCESS`, or the code that reports that no slave has the message.
     response_code: i32,
     bytes: usize,
     /// Set if the name servers may not know the topic yet.
     unregistered_topic: Option<Arc<Topic>>,
+}
+
+/// The outcome of appending the messages of one call.
+struct AppendedBatch {
+    /// One response entry for each message.
+    entries: Vec<SendResultEntry>,
+    /// The messages that were appended.
+    pending: SmallVec<[PendingSend; 1]>,
+    /// Whether a message was rejected because the master is handing over its role.
+    is_handing_over: bool,
+}
+
+impl AppendedBatch {
+    #[inline]
+    fn with_capacity(message_count: usize) -> Self {
+        Self {
+            entries: Vec::with_capacity(message_count),
+            pending: SmallVec::new(),
+            is_handing_over: false,
+        }
+    }
 }
 
 type GrpcSendError = SendNotAppendedReason<Status>;
@@ -84,42 +107,47 @@ impl From<GrpcSendError> for Status {
 
 /// The state of a call that may have to wait for a quota.
 struct GrpcSendThrottle {
-    /// Holds later sends back until this one is appended, see [`GrpcSession::throttle_queue`].
+    /// Blocks later sends until this one is appended; see [`GrpcSession::throttle_queue`].
     turn: Option<OwnedMutexGuard<()>>,
     deadline: Instant,
+    /// Whether the quota has already been charged for this call.
     is_charged: bool,
 }
 
 impl GrpcSendThrottle {
-    /// For the first message that is appended.
+    /// The throttle mode for the first message of the call that is appended.
     fn mode(&self) -> SendThrottleMode {
         if self.is_charged {
             return SendThrottleMode::Resumed;
         }
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let waited_ms = MAX_DELAY.saturating_sub(left).as_millis() as u16;
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        let waited_ms = MAX_DELAY.saturating_sub(remaining).as_millis() as u16;
         SendThrottleMode::Deferred { waited_ms }
     }
 }
 
-/// The bytes of a call, which count towards a limit of its session until it ends.
-struct InFlightBytesGuard<'a>(&'a AtomicUsize, usize);
+/// Counts the bytes of a call towards a limit of its session, until the guard is dropped.
+struct InFlightBytesGuard<'a> {
+    total: &'a AtomicUsize,
+    bytes: usize,
+}
 
 impl<'a> InFlightBytesGuard<'a> {
     fn count(total: &'a AtomicUsize, bytes: usize) -> Self {
         total.fetch_add(bytes, Ordering::Relaxed);
-        Self(total, bytes)
+        Self { total, bytes }
     }
 }
 
 impl Drop for InFlightBytesGuard<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 impl GrpcGateway {
-    /// Returns an entry for each message.
+    /// Stores the messages of a request here or at their owners. Returns one entry for each
+    /// message.
     pub(super) async fn send(
         &self,
         caller: &GrpcCaller,
@@ -139,7 +167,8 @@ impl GrpcGateway {
         }
     }
 
-    /// `queues` are those of all groups, if they decide about the queue.
+    /// Stores messages in this broker's group, subject to quotas. `queues` has the queue counts of
+    /// all broker groups if they determine the queue of a message.
     pub(super) async fn send_to_own_group(
         &self,
         caller: &GrpcCaller,
@@ -148,26 +177,36 @@ impl GrpcGateway {
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
         let topic = messages.first().and_then(|first| first.topic.as_ref());
-        let queue = topic.and_then(|topic| session.throttle_queue(&caller.principal, &topic.name));
-        if let Some(queue) = queue {
-            return Box::pin(self.send_throttled(&queue, caller, session, queues, messages)).await;
+        let throttle_queue =
+            topic.and_then(|topic| session.throttle_queue(&caller.principal, &topic.name));
+        if let Some(throttle_queue) = throttle_queue {
+            return Box::pin(self.send_throttled(
+                &throttle_queue,
+                caller,
+                session,
+                queues,
+                messages,
+            ))
+            .await;
         }
         let stored = self.store(caller, session, queues, messages, None).await;
         stored.map_err(Status::from)
     }
 
-    /// Waits for a quota before it appends, so a call that is cancelled meanwhile stores nothing.
+    /// Like [`Self::store`], but waits for the quota before it appends. A call that is cancelled
+    /// while it waits stores nothing.
     async fn send_throttled(
         &self,
-        queue: &Arc<tokio::sync::Mutex<()>>,
+        throttle_queue: &Arc<tokio::sync::Mutex<()>>,
         caller: &GrpcCaller,
         session: &Arc<GrpcSession>,
         queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
-        // A send that is charged and then cancelled would use up the quota for nothing.
-        let in_time = caller.call.timeout().map(|timeout| timeout / 3 * 2);
-        let deadline = Instant::now() + in_time.unwrap_or(MAX_DELAY).min(MAX_DELAY);
+        // Stop waiting well before the client's timeout: a call that is charged and then cancelled
+        // would waste the quota.
+        let max_wait = caller.call.timeout().map(|timeout| timeout / 3 * 2);
+        let deadline = Instant::now() + max_wait.unwrap_or(MAX_DELAY).min(MAX_DELAY);
         let refuse = || {
             let topic = messages.first().and_then(|first| first.topic.as_ref());
             let topic_name = topic.map_or("", |topic| &*topic.name);
@@ -178,12 +217,14 @@ impl GrpcGateway {
                 .ok_or_else(refuse)
         };
 
+        // Wait for earlier sends to the topic. Memory is reserved only once the call has to wait.
         let mut memory = None;
-        let turn = if let Ok(turn) = Arc::clone(queue).try_lock_owned() {
+        let turn = if let Ok(turn) = Arc::clone(throttle_queue).try_lock_owned() {
             turn
         } else {
             memory = Some(reserve()?);
-            let turn = tokio::time::timeout_at(deadline, Arc::clone(queue).lock_owned()).await;
+            let turn =
+                tokio::time::timeout_at(deadline, Arc::clone(throttle_queue).lock_owned()).await;
             turn.map_err(|_| refuse())?
         };
 
@@ -204,6 +245,7 @@ impl GrpcGateway {
                 Err(GrpcSendError::Deferred(delay)) => delay,
                 stored => return stored.map_err(Status::from),
             };
+
             if memory.is_none() {
                 memory = Some(reserve()?);
             }
@@ -212,7 +254,8 @@ impl GrpcGateway {
         }
     }
 
-    /// Takes only spare memory, and little for each client, so that a quota slows nobody else.
+    /// Reserves memory for messages that wait for a quota. Takes only spare memory, and only a
+    /// little for each client, so that a throttled client does not slow down others.
     fn reserve_for_throttling<'a>(
         &self,
         session: &'a GrpcSession,
@@ -227,11 +270,11 @@ impl GrpcGateway {
 
         let requests = &self.broker.node.memory.requests;
         let memory = requests.try_reserve_spare(uncounted_bytes(messages, encoded_bytes))?;
-        let counted = InFlightBytesGuard::count(&session.throttled_bytes, bytes);
-        Some((counted, memory))
+        let bytes_guard = InFlightBytesGuard::count(&session.throttled_bytes, bytes);
+        Some((bytes_guard, memory))
     }
 
-    /// Appends or forwards all messages, and then waits for them.
+    /// Appends the messages, or forwards them to the master, and waits until they are durable.
     async fn store(
         &self,
         caller: &GrpcCaller,
@@ -241,74 +284,45 @@ impl GrpcGateway {
         throttle: Option<&mut GrpcSendThrottle>,
     ) -> Result<Vec<SendResultEntry>, GrpcSendError> {
         let broker = &self.broker;
-        let received = Instant::now();
-        let may_wait = !is_serving_master(broker);
-        let _memory = may_wait
+        let received_at = Instant::now();
+        let may_wait_for_master = !is_serving_master(broker);
+        let _memory = may_wait_for_master
             .then(|| self.reserve_for_wait(&messages))
             .transpose()?;
         let link = self
             .master_link(session, ForwardToMasterPolicy::Always)
             .await?;
-        let is_outdated = |topic: Arc<Topic>| {
-            queues.is_none() || throttle.is_some() && topic.order_queues() != queues
+
+        // If the call has waited, the queue layout that routed it here may have become stale.
+        let is_throttled = throttle.is_some();
+        let may_have_waited = may_wait_for_master || is_throttled;
+        let is_layout_stale = |topic: Arc<Topic>| {
+            queues.is_none() || (is_throttled && topic.order_queues() != queues)
         };
-        if (may_wait || throttle.is_some()) && self.placed_topic(&messages).is_some_and(is_outdated)
-        {
+        if may_have_waited && self.placed_topic(&messages).is_some_and(is_layout_stale) {
             let text = "this broker has only just learned which groups have this topic";
             return Err(Status::new(code::HA_NOT_AVAILABLE, text).into());
         }
+
         if let Some(link) = link {
             drop(throttle.map(|throttle| throttle.turn.take()));
             let sending = self.send_all_to_master(&link, session, caller, queues, messages);
             return Ok(Box::pin(sending).await);
         }
-        let mut entries = Vec::with_capacity(messages.len());
+
         let first_mode = throttle.as_deref().map_or(
             SendThrottleMode::Deferred { waited_ms: 0 },
             GrpcSendThrottle::mode,
         );
-        let mut is_handing_over = false;
-        let mut pending = SmallVec::<[GrpcSendAwaitingDurability; 1]>::new();
-        {
-            let appender = MessageAppender {
-                broker,
-                config: &broker.node.config(),
-                topics: &broker.metadata.topics.table(),
-            };
-            for message in messages {
-                match append(
-                    &appender,
-                    session,
-                    &caller.principal,
-                    queues,
-                    message,
-                    entries.len(),
-                    if pending.is_empty() {
-                        first_mode
-                    } else {
-                        SendThrottleMode::RestOfBatch
-                    },
-                ) {
-                    Ok((entry, appended)) => {
-                        entries.push(entry);
-                        pending.push(appended);
-                    }
-                    Err(deferred @ GrpcSendError::Deferred(_)) => return Err(deferred),
-                    Err(GrpcSendError::Refused(status)) => {
-                        is_handing_over |= status.code == code::HA_NOT_AVAILABLE
-                            && broker.store.writable().is_ok()
-                            && broker.replicas.has_enough_in_sync()
-                            && !broker.clients.forwarding.is_last_master();
-                        entries.push(failed(status));
-                    }
-                }
-            }
-        }
+        let mut batch = AppendedBatch::with_capacity(messages.len());
+        self.append_all(caller, session, queues, messages, first_mode, &mut batch)?;
+        // The order is now fixed in the log, so the next send may have its turn.
         drop(throttle.map(|throttle| throttle.turn.take()));
-        let bytes = pending.iter().map(|send| send.bytes).sum();
+
+        let bytes = batch.pending.iter().map(|send| send.bytes).sum();
         let _in_flight = InFlightBytesGuard::count(&session.in_flight_bytes, bytes);
         self.group_commit.write().await;
-        for mut send in pending {
+        for mut send in batch.pending {
             if let Some(topic) = &send.unregistered_topic {
                 match Box::pin(wait_for_new_topic(broker, topic)).await {
                     Some(end) => {
@@ -317,23 +331,67 @@ impl GrpcGateway {
                     None => send.response_code = response_code::FLUSH_DISK_TIMEOUT,
                 }
             }
-            let error = match send.durability.wait(broker, send.bytes, received).await {
+
+            let error = match send.durability.wait(broker, send.bytes, received_at).await {
                 Ok(()) if send.response_code == response_code::SUCCESS => continue,
                 Ok(()) => RequestError::new(send.response_code, ""),
-                Err(refused) => refused,
+                Err(error) => error,
             };
             broker.node.metrics.failed_sends.record(error.code);
-            entries[send.response_entry_index] = failed(error.into());
+            batch.entries[send.response_entry_index] = failed(error.into());
         }
-        if is_handing_over && broker.node.elects_master() {
+
+        if batch.is_handing_over && broker.node.elects_master() {
             let mut roles = broker.node.role.subscribe();
-            let replaced = roles.wait_for(|role| role.role != ReplicaRole::Master);
-            let _ = Box::pin(tokio::time::timeout(HANDOVER_WAIT, replaced)).await;
+            let demoted = roles.wait_for(|role| role.role != ReplicaRole::Master);
+            let _ = Box::pin(tokio::time::timeout(HANDOVER_WAIT, demoted)).await;
         }
-        Ok(entries)
+        Ok(batch.entries)
     }
 
-    /// Counts messages that wait for another broker.
+    /// Appends each message, and adds its outcome to `batch`. A rejected message fails only its own
+    /// entry. Returns an error if a quota defers the call.
+    #[inline]
+    fn append_all(
+        &self,
+        caller: &GrpcCaller,
+        session: &Arc<GrpcSession>,
+        queues: Option<&OrderTopicQueueCounts>,
+        messages: Vec<Message>,
+        first_mode: SendThrottleMode,
+        batch: &mut AppendedBatch,
+    ) -> Result<(), GrpcSendError> {
+        let broker = &self.broker;
+        let principal = &caller.principal;
+        let appender = MessageAppender {
+            broker,
+            config: &broker.node.config(),
+            topics: &broker.metadata.topics.table(),
+        };
+
+        for message in messages {
+            let index = batch.entries.len();
+            let mode = if batch.pending.is_empty() {
+                first_mode
+            } else {
+                SendThrottleMode::RestOfBatch
+            };
+            match append(&appender, session, principal, queues, message, index, mode) {
+                Ok((entry, pending)) => {
+                    batch.entries.push(entry);
+                    batch.pending.push(pending);
+                }
+                Err(deferred @ GrpcSendError::Deferred(_)) => return Err(deferred),
+                Err(GrpcSendError::Refused(status)) => {
+                    batch.is_handing_over |= is_due_to_handover(broker, &status);
+                    batch.entries.push(failed(status));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reserves memory for messages that wait for another broker.
     #[cold]
     pub(super) fn reserve_for_wait(
         &self,
@@ -344,6 +402,7 @@ impl GrpcGateway {
         requests.try_reserve(bytes).ok_or_else(busy)
     }
 
+    /// Forwards messages over `link`, pipelined. Returns one entry for each message.
     pub(super) async fn send_all_to_master(
         &self,
         link: &Arc<MasterForwardingConnection>,
@@ -356,13 +415,15 @@ impl GrpcGateway {
         let mut entries = Vec::with_capacity(messages.len());
         let mut responses = VecDeque::new();
         let mut messages = messages.into_iter();
+
         loop {
-            // One long message at a time is copied for the link.
+            // Forwarding copies a message. While the link is congested, only one is in flight.
             while (responses.is_empty() || !link.is_congested())
                 && let Some(message) = messages.next()
             {
                 responses.push_back(self.send_to_master(link, session, principal, queues, message));
             }
+
             entries.push(match responses.pop_front() {
                 Some(Ok(response)) => response.await.unwrap_or_else(failed),
                 Some(Err(status)) => failed(status),
@@ -371,13 +432,14 @@ impl GrpcGateway {
         }
     }
 
+    /// Commits or rolls back a transaction, and waits until the decision is durable.
     pub(super) async fn end(
         &self,
         caller: &GrpcCaller,
         request: grpc::message::EndTransactionRequest,
     ) -> Result<EndTransactionResponse, Status> {
         let broker = &self.broker;
-        let received = Instant::now();
+        let received_at = Instant::now();
         let session = self.session(caller)?;
         let topic = self.user_topic(request.topic)?;
         let id = TransactionId::parse(&request.transaction_id).ok_or_else(|| {
@@ -386,6 +448,7 @@ impl GrpcGateway {
                 "this is no id of a transaction",
             )
         })?;
+
         let ending = caller.principal.authorize(EndTransactionRequest {
             producer_group: topic.clone(),
             topic: Some(topic),
@@ -397,28 +460,17 @@ impl GrpcGateway {
                 _ => TransactionDecision::Unknown,
             },
         })?;
+
         if let Some(link) = self
             .master_link(&session, ForwardToMasterPolicy::Always)
             .await?
         {
-            let header = EndTransactionRequestHeader {
-                topic: ending.topic.clone(),
-                producer_group: ending.producer_group.clone(),
-                tran_state_table_offset: ending.queue_offset,
-                commit_log_offset: ending.phy_offset,
-                commit_or_rollback: match ending.decision {
-                    TransactionDecision::Commit => sys_flag::TRANSACTION_COMMIT,
-                    TransactionDecision::Rollback => sys_flag::TRANSACTION_ROLLBACK,
-                    TransactionDecision::Unknown => 0,
-                },
-                ..EndTransactionRequestHeader::default()
-            };
-            let request =
-                RemotingCommand::request(request_code::END_TRANSACTION).with_header(&header);
-            self.ask_master(&link, &caller.principal, request).await?;
+            let command = end_transaction_command(&ending);
+            self.ask_master(&link, &caller.principal, command).await?;
             return Ok(EndTransactionResponse::default());
         }
-        let ended = {
+
+        let in_memory = {
             let appender = MessageAppender {
                 broker,
                 config: &broker.node.config(),
@@ -426,15 +478,17 @@ impl GrpcGateway {
             };
             end_in_memory(&appender, &ending)?
         };
-        let target = match ended {
-            Some(target) => target,
+        let durability = match in_memory {
+            Some(durability) => durability,
             None => run_blocking(broker, move |broker| end_from_disk(broker, &ending)).await?,
         };
+
         self.group_commit.write().await;
-        target.wait(broker, 0, received).await?;
+        durability.wait(broker, 0, received_at).await?;
         Ok(EndTransactionResponse::default())
     }
 
+    /// Cancels a delayed message that has not been delivered yet.
     pub(super) async fn recall(
         &self,
         caller: &GrpcCaller,
@@ -451,6 +505,7 @@ impl GrpcGateway {
         if let Some(topic) = self.broker.metadata.topics.get(&request.topic) {
             check_type(&self.broker.node.config(), &topic, message_type::DELAY)?;
         }
+
         let message_id = match self
             .master_link(&session, ForwardToMasterPolicy::Always)
             .await?
@@ -458,13 +513,14 @@ impl GrpcGateway {
             None => recall(&self.broker, request).await?,
             Some(link) => {
                 let header = RecallMessageRequestHeader::from(&*request);
-                let request =
+                let command =
                     RemotingCommand::request(request_code::RECALL_MESSAGE).with_header(&header);
-                let response = self.ask_master(&link, &caller.principal, request).await?;
+                let response = self.ask_master(&link, &caller.principal, command).await?;
                 let recalled = response.header::<RecallMessageResponseHeader>();
                 recalled.map_err(RequestError::from)?.msg_id
             }
         };
+
         Ok(RecallMessageResponse {
             message_id,
             ..RecallMessageResponse::default()
@@ -472,25 +528,55 @@ impl GrpcGateway {
     }
 }
 
+/// Whether a message was rejected because of a handover: the broker is unavailable, and none of the
+/// other causes applies.
+fn is_due_to_handover(broker: &BrokerState, rejection: &Status) -> bool {
+    rejection.code == code::HA_NOT_AVAILABLE
+        && broker.store.writable().is_ok()
+        && broker.replicas.has_enough_in_sync()
+        && !broker.clients.forwarding.is_last_master()
+}
+
+/// The remoting request that forwards the end of a transaction to the master.
+fn end_transaction_command(ending: &EndTransactionRequest) -> RemotingCommand {
+    let header = EndTransactionRequestHeader {
+        topic: ending.topic.clone(),
+        producer_group: ending.producer_group.clone(),
+        tran_state_table_offset: ending.queue_offset,
+        commit_log_offset: ending.phy_offset,
+        commit_or_rollback: match ending.decision {
+            TransactionDecision::Commit => sys_flag::TRANSACTION_COMMIT,
+            TransactionDecision::Rollback => sys_flag::TRANSACTION_ROLLBACK,
+            TransactionDecision::Unknown => 0,
+        },
+        ..EndTransactionRequestHeader::default()
+    };
+    RemotingCommand::request(request_code::END_TRANSACTION).with_header(&header)
+}
+
 fn encoded_len(messages: &[Message]) -> usize {
     messages.iter().map(Message::encoded_len).sum()
 }
 
-/// The memory of these messages that the budget does not include yet. Long requests are counted in
-/// it since they were read.
+/// The bytes of these messages that are not yet charged to the memory budget. A large request was
+/// already charged when it was read.
 fn uncounted_bytes(messages: &[Message], encoded_bytes: usize) -> usize {
     let is_counted = encoded_bytes > SMALL_BYTES;
     size_of_val(messages) + if is_counted { 0 } else { encoded_bytes }
 }
 
-/// A request must have messages, and all of one topic.
+/// Checks that a request has at least one message, and that all its messages have the same topic.
 fn check_batch(messages: &[Message]) -> Result<(), Status> {
-    fn name(message: &Message) -> Option<&str> {
+    fn topic_name(message: &Message) -> Option<&str> {
         message.topic.as_ref().map(|topic| &*topic.name)
     }
     let text = match messages.split_first() {
         None => "the request has no message",
-        Some((first, rest)) if rest.iter().any(|other| name(other) != name(first)) => {
+        Some((first, rest))
+            if rest
+                .iter()
+                .any(|other| topic_name(other) != topic_name(first)) =>
+        {
             "the messages of a request must have the same topic"
         }
         Some(_) => return Ok(()),
@@ -498,7 +584,7 @@ fn check_batch(messages: &[Message]) -> Result<(), Status> {
     Err(Status::new(code::MESSAGE_CORRUPTED, text))
 }
 
-/// Fails if the topic does not take messages of this [`message_type`].
+/// Fails if the topic does not accept messages of this [`message_type`].
 #[inline]
 fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Status> {
     let attribute = topic
@@ -511,15 +597,16 @@ fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Sta
     {
         return Ok(());
     }
+
     let name = topic.name();
-    let kind = attribute.unwrap_or("NORMAL");
+    let topic_type = attribute.unwrap_or("NORMAL");
     Err(Status::new(
         code::MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
-        format!("the topic {name} takes only messages of the type {kind}"),
+        format!("the topic {name} takes only messages of the type {topic_type}"),
     ))
 }
 
-/// Checks a message for its topic. Its properties replace the content of `properties`.
+/// Validates a message for its topic. Its encoded properties replace the content of `properties`.
 #[inline]
 pub(super) fn check_message(
     broker: &BrokerState,
@@ -528,103 +615,128 @@ pub(super) fn check_message(
     message: Message,
     properties: &mut Vec<u8>,
 ) -> Result<ValidatedGrpcMessage, Status> {
-    let max_body = usize::try_from(config.max_message_size).unwrap_or(0);
-    let mut sent = messages::validate_message(topic.name(), message, max_body, properties)?;
-    if let Some(name) = &sent.lite_topic {
+    let max_body_bytes = usize::try_from(config.max_message_size).unwrap_or(0);
+    let mut validated =
+        messages::validate_message(topic.name(), message, max_body_bytes, properties)?;
+    if let Some(name) = &validated.lite_topic {
         messages::check_lite_topic(config, name)?;
     }
-    check_type(config, topic, sent.message_type)?;
-    if sent.born_timestamp == 0 {
-        sent.born_timestamp = broker.node.clock.now_ms();
+    check_type(config, topic, validated.message_type)?;
+
+    if validated.born_timestamp == 0 {
+        validated.born_timestamp = broker.node.clock.now_ms();
     }
-    Ok(sent)
+    Ok(validated)
 }
 
-/// Checks a message and appends it. `entry` is its index in the request.
+/// Validates and appends one message. `entry_index` is its index in the request.
 fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
     principal: &Principal,
     queues: Option<&OrderTopicQueueCounts>,
     mut message: Message,
-    entry: usize,
+    entry_index: usize,
     throttle_mode: SendThrottleMode,
-) -> Result<(SendResultEntry, GrpcSendAwaitingDurability), GrpcSendError> {
+) -> Result<(SendResultEntry, PendingSend), GrpcSendError> {
     let broker = appender.broker;
-    let name = topic_of(message.topic.take())?;
+    let topic_name = topic_of(message.topic.take())?;
     let queue_id = owner::queue_id(queues, &message);
+
+    // Light queues are not in the topic table.
     let light_queue;
-    let topic = match appender.topics.get(&name) {
+    let topic = match appender.topics.get(&topic_name) {
         Some(topic) => topic,
         None => {
-            light_queue = broker.metadata.topics.get(&name);
-            light_queue.as_ref().ok_or_else(|| topic_not_found(&name))?
+            light_queue = broker.metadata.topics.get(&topic_name);
+            light_queue
+                .as_ref()
+                .ok_or_else(|| topic_not_found(&topic_name))?
         }
     };
+
     BUFFERS.with_borrow_mut(|(buffers, properties)| {
-        let sent = check_message(broker, appender.config, topic, message, properties)?;
-        let is_half = sent.message_type == message_type::TRANSACTION;
+        // Translate the message to the request that a remoting client would send.
+        let validated = check_message(broker, appender.config, topic, message, properties)?;
         let mut header = SendHeader::default();
-        header.topic = name.as_str().into();
-        header.queue_id = queue_id.unwrap_or_else(|| sent.queue_id(topic));
+        header.topic = topic_name.as_str().into();
+        header.queue_id = queue_id.unwrap_or_else(|| validated.queue_id(topic));
         header.properties = EscapedHeaderText::plain(properties);
-        header.born_timestamp = sent.born_timestamp;
-        header.sys_flag = sent.sys_flag();
+        header.born_timestamp = validated.born_timestamp;
+        header.sys_flag = validated.sys_flag();
         let request = principal.authorize(ProducerSendRequest {
             request_code: request_code::SEND_MESSAGE_V2,
             header: &header,
-            body: &sent.body,
+            body: &validated.body,
             is_batch: false,
             uses_max_reconsume_times: false,
             connection_in_flight_bytes: session.in_flight_bytes.load(Ordering::Relaxed),
             quota_permits: &session.quota_permits,
             throttle_mode,
         })?;
-        if session.add_publication(principal, &name) {
-            // Otherwise nobody could be asked for a transaction until the next heartbeat.
+
+        // Register a new producer at once. Otherwise the broker could not check back on its
+        // transactions until the next heartbeat.
+        if session.add_publication(principal, &topic_name) {
             session.register(principal)?;
         }
+
         let ack_epoch = broker.pending_send_acks.epoch();
-        let stored = appender.put(buffers, &request);
-        let stored = stored.map_err(|rejection| match rejection {
-            SendNotAppendedReason::Deferred(delay) => GrpcSendError::Deferred(delay),
-            SendNotAppendedReason::Refused(refused) => {
-                broker.node.metrics.failed_sends.record(refused.code);
-                if broker.metadata.topics.is_system_topic(&name) {
-                    system_topic().into()
-                } else {
-                    refused.into()
-                }
-            }
-        })?;
+        let stored = appender
+            .put(buffers, &request)
+            .map_err(|rejection| record_rejection(broker, &topic_name, rejection))?;
         drop(request);
-        let transaction = is_half.then(|| TransactionId {
+
+        let is_half_message = validated.message_type == message_type::TRANSACTION;
+        let transaction = is_half_message.then(|| TransactionId {
             phy_offset: stored.appended.phy_offset.cast_signed(),
             queue_offset: stored.appended.queue_offset,
-            message_id: sent.message_id.as_str().into(),
+            message_id: validated.message_id.as_str().into(),
         });
-        let result = SendResultEntry {
+        let entry = SendResultEntry {
             status: Some(Status::ok()),
             transaction_id: transaction.map_or_else(String::new, |id| id.to_string()),
-            message_id: sent.message_id,
+            message_id: validated.message_id,
             offset: stored.appended.queue_offset,
             recall_handle: match stored.handle {
                 Some(TransactionOrRecallHandle::Recall(handle)) => handle.into(),
                 _ => String::new(),
             },
         };
-        let pending = GrpcSendAwaitingDurability {
-            response_entry_index: entry,
+
+        let pending = PendingSend {
+            response_entry_index: entry_index,
             durability: ResponseDurabilityRequirement {
                 ack_level: stored.ack_level,
                 end_phy_offset: stored.appended.end_phy_offset,
                 pending_ack_table_epoch: ack_epoch,
             },
             response_code: stored.response_code,
-            bytes: sent.body.len() + properties.len(),
+            bytes: validated.body.len() + properties.len(),
             unregistered_topic: (!stored.was_topic_known_to_namesrv)
                 .then(|| Arc::clone(&stored.topic)),
         };
-        Ok((result, pending))
+        Ok((entry, pending))
     })
+}
+
+/// Translates the reason why a message was not appended, and counts it as a failed send unless it
+/// was only deferred.
+#[inline]
+fn record_rejection(
+    broker: &BrokerState,
+    topic: &str,
+    rejection: SendNotAppendedReason<RequestError>,
+) -> GrpcSendError {
+    match rejection {
+        SendNotAppendedReason::Deferred(delay) => GrpcSendError::Deferred(delay),
+        SendNotAppendedReason::Refused(error) => {
+            broker.node.metrics.failed_sends.record(error.code);
+            if broker.metadata.topics.is_system_topic(topic) {
+                system_topic().into()
+            } else {
+                error.into()
+            }
+        }
+    }
 }

@@ -1,19 +1,20 @@
-//! What push consumers need to retry failed messages. The published clients differ in the policies
-//! that they can read, and in what they do with the rest of a batch meanwhile.
+//! The retry policies that push consumers get. The published clients differ in which policies they
+//! can read, and in what they do with the rest of a batch while a message waits for its retry.
 
 use broker_core::pop::queue::MAX_BATCH;
 use grpc::message::{CustomizedBackoff, Duration, ExponentialBackoff, RetryPolicy};
 
 use super::messages::{MAX_RETRY_DELAYS, duration};
 
-/// Longest time for which a consumer may put a message off.
+/// The longest time for which a consumer may keep a message invisible.
 pub(super) const MAX_INVISIBLE_MS: i64 = 12 * 3_600_000;
-/// The last version of Node's client that is known to take the seconds of a delay for milliseconds.
+/// The last version of the Node.js client that is known to misread the seconds of a delay as
+/// milliseconds.
 const NODE_READS_SECONDS_AS_MILLIS: [u32; 3] = [1, 0, 8];
-/// Highest multiplier of an exponential policy that stands for a list, in tenths.
+/// The highest multiplier, in tenths, of an exponential policy that approximates a list of delays.
 const MAX_MULTIPLIER_TENTHS: u16 = 1_000;
 
-/// Whether this `x-mq-language` is that of Node's client.
+/// Whether this `x-mq-language` identifies the Node.js client.
 pub(super) fn is_node(language: &str) -> bool {
     matches!(language, "HTTP" | "NODE_JS")
 }
@@ -30,12 +31,18 @@ pub(super) fn for_client(
         max_attempts: max_retries.saturating_add(1),
         ..RetryPolicy::default()
     };
+
     if is_node(language) {
-        // It ignores a list, and then retries without any delay.
+        // This client ignores a list of delays, and would retry immediately.
         let (initial, max, multiplier) = exponential_fit(&Vec::from_iter(delays_ms), max_retries);
-        let numbers = version.split('.').map_while(|n| n.parse::<u32>().ok());
-        let reads_millis = numbers.le(NODE_READS_SECONDS_AS_MILLIS);
-        let encode = if reads_millis { seconds } else { duration };
+        let version_numbers = version.split('.').map_while(|n| n.parse::<u32>().ok());
+        let reads_seconds_as_millis = version_numbers.le(NODE_READS_SECONDS_AS_MILLIS);
+        let encode = if reads_seconds_as_millis {
+            seconds
+        } else {
+            duration
+        };
+
         policy.exponential_backoff = Some(ExponentialBackoff {
             initial: Some(encode(initial)),
             max: Some(encode(max)),
@@ -43,13 +50,14 @@ pub(super) fn for_client(
         });
     } else {
         let encode = |ms| match language {
-            // It drops fractions of a second.
+            // This client drops fractions of a second, so round up.
             "PYTHON" => seconds((ms + 999) / 1_000),
             _ => duration(ms),
         };
         let next = delays_ms.map(encode).collect();
         policy.customized_backoff = Some(CustomizedBackoff { next });
     }
+
     policy
 }
 
@@ -57,27 +65,30 @@ fn seconds(seconds: i64) -> Duration {
     Duration { seconds, nanos: 0 }
 }
 
-/// The first delay, the longest, and the smallest multiplier with which the retries together take at
-/// least as long as with the list. So a message outlasts the same failures.
+/// Approximates a list of delays with an exponential policy. Returns the initial delay, the maximum
+/// delay, and the smallest multiplier with which all retries together take at least as long as with
+/// the list. A message thus survives an outage of the same length.
 fn exponential_fit(delays_ms: &[i64], max_retries: i32) -> (i64, i64, f32) {
     let retries = usize::try_from(max_retries).map_or(1, |n| n.clamp(1, MAX_RETRY_DELAYS));
-    let repeated = delays_ms.last().into_iter().cycle();
-    let used = || delays_ms.iter().chain(repeated.clone()).take(retries);
-    let initial = used().next().map_or(1, |first| (*first).max(1));
-    let max = used().fold(initial, |max, delay| max.max(*delay));
-    let wanted = used().sum::<i64>() as f64;
-    let total = |tenths: u16| -> f64 {
+    let repeated_last = delays_ms.last().into_iter().cycle();
+    let retry_delays = || delays_ms.iter().chain(repeated_last.clone()).take(retries);
+    let initial = retry_delays().next().map_or(1, |first| (*first).max(1));
+    let max = retry_delays().fold(initial, |max, delay| max.max(*delay));
+
+    let list_total = retry_delays().sum::<i64>() as f64;
+    let exponential_total = |tenths: u16| -> f64 {
         let next = |delay: &f64| Some((delay * f64::from(tenths) / 10.0).min(max as f64));
         let delays = std::iter::successors(Some(initial as f64), next);
         delays.take(retries).sum()
     };
-    let tenths = (10..MAX_MULTIPLIER_TENTHS).find(|tenths| total(*tenths) >= wanted);
+    let tenths =
+        (10..MAX_MULTIPLIER_TENTHS).find(|tenths| exponential_total(*tenths) >= list_total);
     let multiplier = f32::from(tenths.unwrap_or(MAX_MULTIPLIER_TENTHS)) / 10.0;
     (initial, max, multiplier)
 }
 
-/// Most messages that a push consumer of an ordered group gets at once. Go's goes on with its batch
-/// while a failed message waits for its retry.
+/// The most messages that a push consumer of an ordered group gets at once. The Go client continues
+/// with its batch while a failed message waits for its retry, which would break the order.
 pub(super) fn ordered_batch_size(language: &str) -> usize {
     if language == "GO" { 1 } else { MAX_BATCH }
 }

@@ -17,87 +17,92 @@ use super::messages;
 
 use super::retry_policy::is_node;
 
-/// How clients reach the brokers.
+/// The settings that determine at which gRPC addresses clients reach the brokers.
 #[derive(Debug)]
 pub(super) struct BrokerGrpcEndpointResolver {
-    /// If the name servers do not know the gRPC port of a broker, it is taken to be so far above
-    /// its main port.
+    /// If the name servers do not know a broker's gRPC port, it is assumed to be the broker's
+    /// remoting port plus this offset.
     pub(super) grpc_port_offset: i32,
-    /// Clients cannot reach these addresses. The name servers know others, for the listener with
-    /// this name.
+    /// The name of the external listener, if clients connect through one. They cannot reach the
+    /// internal addresses, and get those that the name servers know for this listener.
     pub(super) listener: Option<String>,
 }
 
-/// The queues of a topic on all masters, in an order that does not change. With `lists_members`,
-/// those of this broker's group have the addresses of all its members if it elects its master.
-/// `asked` is where the client says that it connects to.
+/// The queues of a topic on all masters, in a stable order.
+///
+/// If `lists_members` is set and this broker's group elects its master, the queues of that group
+/// have the addresses of all its members. `requested` has the endpoints to which the client says
+/// that it connects.
 pub(super) async fn queues(
     broker: &BrokerState,
-    endpoint_mapping: &BrokerGrpcEndpointResolver,
+    resolver: &BrokerGrpcEndpointResolver,
     topic: &str,
     lists_members: bool,
-    asked: Option<Endpoints>,
+    requested: Option<Endpoints>,
 ) -> Result<Vec<MessageQueue>, Status> {
-    let known = broker.metadata.topics.get(topic);
-    let route = broker.routes.grpc_route(topic).await;
-    let (route, ports) = match (route, &known) {
+    let local_topic = broker.metadata.topics.get(topic);
+    let registered_route = broker.routes.grpc_route(topic).await;
+    let (route, grpc_ports) = match (registered_route, &local_topic) {
         (Some(route), _) => route,
-        (None, Some(known)) => (Arc::new(own_route(broker, known)), Arc::default()),
+        (None, Some(local_topic)) => (Arc::new(own_route(broker, local_topic)), Arc::default()),
         (None, None) => return Err(super::topic_not_found(topic)),
     };
-    // Only the brokers that have the topic know its type, and check it.
-    let attribute = match &known {
-        Some(known) if broker.node.config().enable_topic_message_type_check => {
-            let attributes = &known.config.attributes;
+
+    // Only the brokers that have the topic know its message type, and they check it themselves.
+    let type_attribute = match &local_topic {
+        Some(local_topic) if broker.node.config().enable_topic_message_type_check => {
+            let attributes = &local_topic.config.attributes;
             attributes.get("message.type").map(String::as_str)
         }
         _ => Some("MIXED"),
     };
-    let outside = match &endpoint_mapping.listener {
+
+    let external = match &resolver.listener {
         Some(listener) => Some((listener, broker.routes.external_addresses().await)),
         None => None,
     };
     let config = broker.node.config();
-    let own = broker.node.address();
-    // With several addresses or brokers, nobody knows which address leads to which broker.
-    let asked = asked.filter(|asked| {
+    let own_address = broker.node.address();
+
+    // The client's own endpoint is echoed only if it must lead to this broker. With several
+    // addresses or brokers, it is unknown which address leads where.
+    let echoed_endpoints = requested.filter(|requested| {
         config.use_endpoint_port_from_request
-            && asked.addresses.len() == 1
+            && requested.addresses.len() == 1
             && route.broker_datas.len() == 1
     });
-    let reached = |address: &str| {
-        let port = if address != own {
-            ports.get(address).copied()
-        } else if asked.is_some() {
-            return asked.clone();
+
+    let resolve = |address: &str| {
+        let grpc_port = if address != own_address {
+            grpc_ports.get(address).copied()
+        } else if echoed_endpoints.is_some() {
+            return echoed_endpoints.clone();
         } else {
             Some(config.grpc_server_port)
         };
-        let inside = grpc_address(address, port, endpoint_mapping.grpc_port_offset)?;
-        match &outside {
-            Some((listener, all)) => endpoints(all.get(&external_address_key(listener, &inside))?),
-            None => endpoints(&inside),
+        let internal_address = grpc_address(address, grpc_port, resolver.grpc_port_offset)?;
+        match &external {
+            Some((listener, addresses)) => {
+                endpoints(addresses.get(&external_address_key(listener, &internal_address))?)
+            }
+            None => endpoints(&internal_address),
         }
     };
-    let is_elected = broker.node.elects_master();
-    let queues = of_route(
-        &route,
-        topic,
-        (lists_members && is_elected).then(|| broker.node.name()),
-        reached,
-        messages::accepted_message_types(attribute),
-    );
-    if queues.is_empty() && outside.is_some() {
-        Err(Status::new(
+
+    let elects_master = broker.node.elects_master();
+    let forwarding_group = (lists_members && elects_master).then(|| broker.node.name());
+    let message_types = messages::accepted_message_types(type_attribute);
+    let queues = queues_of_route(&route, topic, forwarding_group, resolve, message_types);
+    if queues.is_empty() && external.is_some() {
+        return Err(Status::new(
             code::INTERNAL_SERVER_ERROR,
             format!("no broker of the topic {topic} has an address for external clients yet"),
-        ))
-    } else {
-        Ok(queues)
+        ));
     }
+    Ok(queues)
 }
 
-/// Without name servers there is only this broker.
+/// A route that has only this broker, for when no name server provides one.
 fn own_route(broker: &BrokerState, topic: &Topic) -> TopicRouteData {
     let name = broker.node.name().to_owned();
     TopicRouteData {
@@ -117,41 +122,36 @@ fn own_route(broker: &BrokerState, topic: &Topic) -> TopicRouteData {
     }
 }
 
-/// `reached` finds the endpoints of the broker with this remoting address. Brokers that clients
-/// cannot reach are left out. Every member of the group `forwarding` serves clients.
-fn of_route(
+/// Converts a remoting route to gRPC queues.
+///
+/// `resolve` returns the endpoints of the broker with the given remoting address; brokers without
+/// endpoints are left out. Only masters are listed, except in `forwarding_group`, where every
+/// member serves clients.
+fn queues_of_route(
     route: &TopicRouteData,
     topic: &str,
-    forwarding: Option<&str>,
-    reached: impl Fn(&str) -> Option<Endpoints>,
-    types: &[i32],
+    forwarding_group: Option<&str>,
+    resolve: impl Fn(&str) -> Option<Endpoints>,
+    message_types: &[i32],
 ) -> Vec<MessageQueue> {
-    let mut all: Vec<&QueueData> = route.queue_datas.iter().collect();
-    all.sort_by(|a, b| a.broker_name.cmp(&b.broker_name));
+    let mut queue_datas: Vec<&QueueData> = route.queue_datas.iter().collect();
+    queue_datas.sort_by(|a, b| a.broker_name.cmp(&b.broker_name));
+
     let mut queues = Vec::new();
-    for data in all {
-        let brokers = &mut route.broker_datas.iter();
-        let group = brokers.find(|broker| broker.broker_name == data.broker_name);
-        let members = group.into_iter().flat_map(|group| &group.broker_addrs);
-        let mut serving = members
-            .filter(|(id, _)| **id == 0 || forwarding == Some(&data.broker_name))
-            .filter_map(|(_, address)| reached(address));
-        let Some(mut endpoints) = serving.next() else {
+    for data in queue_datas {
+        let lists_members = forwarding_group == Some(data.broker_name.as_str());
+        let Some(endpoints) = group_endpoints(route, &data.broker_name, lists_members, &resolve)
+        else {
             continue;
         };
-        // Clients refuse a list of host names.
-        let kind = endpoints.scheme;
-        let others = serving.filter(|other| other.scheme == kind && kind != scheme::DOMAIN_NAME);
-        endpoints
-            .addresses
-            .extend(others.flat_map(|other| other.addresses));
+
         let count = |is_allowed: bool, count: i32| if is_allowed { count } else { 0 };
-        let read = count(perm::is_readable(data.perm), data.read_queue_nums);
-        let write = count(perm::is_writable(data.perm), data.write_queue_nums);
-        queues.extend((0..read.max(write)).map(|id| MessageQueue {
+        let readable = count(perm::is_readable(data.perm), data.read_queue_nums);
+        let writable = count(perm::is_writable(data.perm), data.write_queue_nums);
+        queues.extend((0..readable.max(writable)).map(|id| MessageQueue {
             topic: Some(Resource::named(topic)),
             id,
-            permission: match (id < read, id < write) {
+            permission: match (id < readable, id < writable) {
                 (true, true) => permission::READ_WRITE,
                 (true, false) => permission::READ,
                 (false, true) => permission::WRITE,
@@ -162,17 +162,46 @@ fn of_route(
                 id: 0,
                 endpoints: Some(endpoints.clone()),
             }),
-            accept_message_types: types.to_vec(),
+            accept_message_types: message_types.to_vec(),
         }));
     }
     queues
 }
 
-/// The gRPC address of a broker with this remoting address. `known` is its gRPC port.
-fn grpc_address(address: &str, known: Option<u16>, distance: i32) -> Option<String> {
+/// The endpoints of a broker group's master, followed by those of its other members if
+/// `lists_members` is set. `None` if clients can reach none of them.
+fn group_endpoints(
+    route: &TopicRouteData,
+    broker_name: &str,
+    lists_members: bool,
+    resolve: impl Fn(&str) -> Option<Endpoints>,
+) -> Option<Endpoints> {
+    let group = route
+        .broker_datas
+        .iter()
+        .find(|group| group.broker_name == broker_name)?;
+    let mut reachable = group
+        .broker_addrs
+        .iter()
+        .filter(|(id, _)| **id == 0 || lists_members)
+        .filter_map(|(_, address)| resolve(address));
+    let mut endpoints = reachable.next()?;
+
+    // A list has a single scheme, and clients reject a list of host names.
+    let kind = endpoints.scheme;
+    let others = reachable.filter(|other| other.scheme == kind && kind != scheme::DOMAIN_NAME);
+    endpoints
+        .addresses
+        .extend(others.flat_map(|other| other.addresses));
+    Some(endpoints)
+}
+
+/// The gRPC address of the broker with this remoting address. Without a known `grpc_port`, the port
+/// is the remoting port plus `port_offset`.
+fn grpc_address(address: &str, grpc_port: Option<u16>, port_offset: i32) -> Option<String> {
     let (host, port) = address.rsplit_once(':')?;
-    let guessed = || port.parse::<i32>().ok()?.checked_add(distance);
-    let port = known.map(i32::from).or_else(guessed)?;
+    let guess_port = || port.parse::<i32>().ok()?.checked_add(port_offset);
+    let port = grpc_port.map(i32::from).or_else(guess_port)?;
     Some(format!("{host}:{port}"))
 }
 
@@ -192,8 +221,8 @@ fn endpoints(address: &str) -> Option<Endpoints> {
     })
 }
 
-/// What the members of a group read from: any queue of each broker, or in an ordered group every
-/// single queue.
+/// The queues that the members of a consumer group read: one entry for each broker with the id -1
+/// (any queue), or every single queue if the group is ordered.
 pub(super) fn assigned(queues: Vec<MessageQueue>, is_ordered: bool) -> Vec<MessageQueue> {
     let is_readable = |queue: &MessageQueue| {
         [permission::READ, permission::READ_WRITE].contains(&queue.permission)
@@ -208,9 +237,11 @@ pub(super) fn assigned(queues: Vec<MessageQueue>, is_ordered: bool) -> Vec<Messa
     assigned
 }
 
-/// An assigned queue for a client of this language. Node's, which calls itself `HTTP`, keeps the
-/// first address of a queue until its id or broker name changes, and would never follow a new
-/// master. So its names contain the address.
+/// Adapts the broker name of an assigned queue to the client's language.
+///
+/// The Node.js client, which calls itself `HTTP`, keeps the first address of a queue until the
+/// queue id or broker name changes, and so would never follow a new master. Its broker names
+/// therefore contain the address.
 pub(super) fn named_for(language: &str, mut queue: MessageQueue) -> MessageQueue {
     if is_node(language)
         && let Some(broker) = &mut queue.broker
@@ -255,7 +286,7 @@ mod tests {
             ..TopicRouteData::default()
         };
         let reached = |address: &str| endpoints(&grpc_address(address, None, -2_830)?);
-        let queues = of_route(&route, "T", None, reached, &[1]);
+        let queues = queues_of_route(&route, "T", None, reached, &[1]);
         let place = |queue: &MessageQueue| {
             let endpoints = queue.broker.as_ref().unwrap().endpoints.as_ref().unwrap();
             let address = &endpoints.addresses[0];
@@ -276,7 +307,7 @@ mod tests {
         assert_eq!(assigned(queues, true).len(), 3);
 
         let hosts = |group: &str| {
-            let mut queues = of_route(&route, "T", Some(group), reached, &[1]).into_iter();
+            let mut queues = queues_of_route(&route, "T", Some(group), reached, &[1]).into_iter();
             let queue = queues.find(|queue| queue.broker.as_ref().unwrap().name == group);
             let addresses = queue.unwrap().broker.unwrap().endpoints.unwrap().addresses;
             Vec::from_iter(addresses.into_iter().map(|address| address.host))

@@ -1,6 +1,6 @@
 //! The session of a gRPC client. It registers the client in its groups as a remoting connection
-//! does, so that `mqadmin` lists it and it is asked what became of its transactions, and it renews
-//! the leases of a push consumer.
+//! does, so that `mqadmin` lists the client and the broker can check back on its transactions. It
+//! also renews the leases of a push consumer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -40,32 +40,35 @@ use crate::pop::{PopResult, ValidatedPopRequest, leases};
 use crate::processor::client_manage;
 use crate::request_error::RequestError;
 
-/// How long a push consumer has a message before its lease is renewed, in ms.
+/// The duration of a push consumer's lease and of each renewal, in ms.
 pub(super) const LEASE_MS: i64 = 60_000;
-/// A lease that ends within this time is renewed.
+/// A lease that expires within this time is renewed.
 const RENEW_BEFORE_MS: i64 = 30_000;
-/// After this time the message goes to another consumer, even if the client still handles it.
+/// How long leases are renewed. Afterwards the message is redelivered, even if the client is still
+/// processing it.
 const RENEWED_FOR_MS: i64 = 3 * 3_600_000;
-/// The messages of a client that has gone are free after this time.
+/// The leases of a client that has disconnected expire after this time.
 const DISCONNECTED_LEASE_MS: i64 = 1_000;
-/// Least time from a pop of a push consumer until the log names it as the holder, and half of the
-/// longest. The response must have left by then: if the broker fails before, the next master would
-/// renew the leases for hours, for a client that never got the messages. Most messages are
+/// The delay between a push consumer's pop and the log record that names it as the holder of the
+/// leases. The actual delay is between this and twice this.
+///
+/// The response must have been sent by then. Otherwise, if the broker failed, the next master would
+/// renew the leases for hours for a client that never got the messages. Most messages are
 /// acknowledged sooner anyway.
 const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
 /// Interval of [`GrpcSession::tick`].
 pub(super) const TICK: Duration = Duration::from_secs(5);
-/// A session without a call for so many ticks ends, as an idle remoting connection does.
+/// A session is closed after this many ticks without a call, like an idle remoting connection.
 const MAX_IDLE_TICKS: u32 = 24;
-/// The same if the client has neither its stream for commands nor its connection. A client that is
-/// alive connects again within this time.
+/// A session is closed after this many ticks with neither a telemetry stream nor a connection. A
+/// live client reconnects within this time.
 const MAX_DISCONNECTED_TICKS: u32 = 2;
 /// Most topics for which one client is registered.
 const MAX_TOPICS: usize = 10_000;
-/// A shorter half message is queued for a client without a reservation.
+/// A transaction check up to this size is queued for a client without a memory reservation.
 const SMALL_CHECK_BYTES: usize = 1024;
 
-/// Where commands for a client go.
+/// Sends commands to a client's telemetry stream.
 pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
 
 /// A topic that a client may consume, with the type and the text of its filter.
@@ -74,24 +77,26 @@ pub(super) type AuthorizedSubscription<'a> = (
     (&'a str, &'a str),
 );
 
-/// What a client does, as it has told or shown. The ledger has admitted all of it.
+/// What a client publishes and consumes, according to its settings and its calls. All of it is
+/// charged to the broker's registration memory.
 #[derive(Default)]
-struct GrpcClientPubSubSettings {
+struct PubSubSettings {
     consumer_group: String,
     is_push_consumer: bool,
-    /// It has said that it consumes lite topics.
+    /// Whether the client has declared itself a consumer of lite topics.
     is_lite_consumer: bool,
     /// Type and text of the filter for each topic.
     filters_by_topic: BTreeMap<String, (String, String)>,
     publishing_topics: BTreeSet<String>,
 }
 
-impl GrpcClientPubSubSettings {
+impl PubSubSettings {
     fn filters(&self) -> impl Iterator<Item = (&str, (&str, &str))> {
-        let all = self.filters_by_topic.iter();
-        all.map(|(topic, (kind, text))| (topic.as_str(), (kind.as_str(), text.as_str())))
+        let entries = self.filters_by_topic.iter();
+        entries.map(|(topic, (kind, text))| (topic.as_str(), (kind.as_str(), text.as_str())))
     }
 
+    /// The heartbeat that a remoting client with these settings would send.
     fn heartbeat(&self, client_id: &str) -> HeartbeatData {
         let consumer = || ConsumerData {
             consume_from_where: ConsumeFromWhere::ConsumeFromLastOffset,
@@ -105,11 +110,13 @@ impl GrpcClientPubSubSettings {
             subscription_data_set: self.filters().map(subscription).collect(),
             unit_mode: false,
         };
-        // Each topic is a producer group. So any producer of the topic can be asked for a
-        // transaction.
+
+        // The topic serves as the producer group, so any producer of the topic can answer a
+        // transaction check.
         let producer = |topic: &String| ProducerData {
             group_name: topic.clone(),
         };
+
         HeartbeatData {
             client_id: client_id.to_owned(),
             consumer_data_set: (!self.consumer_group.is_empty())
@@ -130,7 +137,7 @@ pub(super) fn is_push_consumer(kind: i32) -> bool {
     )
 }
 
-/// A client says that it belongs to this consumer group.
+/// A request for permission to join the named consumer group.
 pub(super) struct ConsumerGroupAclRequest(pub(super) String);
 
 impl AccessControlledRequest for ConsumerGroupAclRequest {
@@ -143,8 +150,9 @@ impl AccessControlledRequest for ConsumerGroupAclRequest {
     }
 }
 
-/// The holder of a client's leases. The user is part of it, so that no other user can claim them
-/// with the same client id. It is stored in the log, so this function must not change.
+/// The id under which a client holds leases. It includes the user, so that another user cannot
+/// claim the leases with the same client id. The id is stored in the log, so this function must not
+/// change.
 fn holder_of(user: &str, client_id: &str) -> PopAutoRenewConsumerId {
     let digest = Md5::new()
         .chain_update(user)
@@ -154,20 +162,20 @@ fn holder_of(user: &str, client_id: &str) -> PopAutoRenewConsumerId {
     PopAutoRenewConsumerId(NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN))
 }
 
-/// Whether a client is still there.
+/// Tracks whether a client is still alive.
 #[derive(Default)]
 struct GrpcClientLiveness {
-    /// The connection of its last call.
+    /// The connection of the client's last call.
     connection: WeakGrpcConnection,
-    /// Ticks since then.
+    /// Ticks since the client's last call.
     idle_ticks: u32,
-    /// Ticks in a row at which it had neither that connection nor a stream.
+    /// Consecutive ticks at which the client had neither an open connection nor a telemetry stream.
     disconnected_ticks: u32,
     telemetry_sender: Option<TelemetrySender>,
 }
 
 impl GrpcClientLiveness {
-    /// Returns whether the client has gone.
+    /// Counts one tick. Returns whether the client is now considered gone.
     fn tick(&mut self) -> bool {
         let has_stream = self
             .telemetry_sender
@@ -184,40 +192,44 @@ impl GrpcClientLiveness {
 
 pub(super) struct GrpcSession {
     broker: Arc<BrokerState>,
-    /// Stands for a connection in the tables of clients and waiting pops.
+    /// Takes the place of a connection id in the tables of clients and of waiting pops.
     id: u64,
     /// In quotas, a client counts as one connection.
     pub(super) quota_permits: ConnectionQuotaPermits,
     client_id: Arc<str>,
-    /// Of the call that has opened the session.
+    /// The principal of the call that opened the session.
     principal: Principal,
     language: LanguageCode,
     client_version: i32,
     namespace: OnceLock<Namespace>,
-    /// Cleared while `profile` is locked, so that nothing is registered afterwards.
+    /// Cleared while [`Self::pub_sub_settings`] is locked, so that nothing is registered
+    /// afterwards.
     is_open: AtomicBool,
-    /// Bytes of its sends that are not answered yet.
+    /// Bytes of the client's send requests that await their response.
     pub(super) in_flight_bytes: AtomicUsize,
-    /// Bytes of its sends that wait for a quota.
+    /// Bytes of the client's send requests that wait for a quota.
     pub(super) throttled_bytes: AtomicUsize,
-    /// By topic. An entry is alive while a send uses it.
+    /// The locks of [`Self::throttle_queue`], by topic. An entry is alive while a send request uses
+    /// it.
     throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) forwarder: Mutex<PerClientMasterForwarder>,
-    /// `forwarder` may have a link. Otherwise a master need not lock it.
+    /// Whether [`Self::forwarder`] may have a link. If not, a master need not lock it.
     pub(super) has_forwarded_to_master: AtomicBool,
-    /// Keeps its changes of subscriptions in their order. Node's client does not wait for the
-    /// first.
+    /// Keeps the client's lite subscription changes in order. The Node.js client sends the next
+    /// change without waiting for the first.
     pub(super) lite_subscription_lock: tokio::sync::Mutex<()>,
-    /// For messages that belong to other broker groups.
+    /// Connections for the messages that belong to other broker groups.
     pub(super) other_master_connections: MasterConnectionsByBrokerName,
-    /// Counts the receives that ask all groups, so that each is the first in turn.
+    /// Counts the receive calls that poll all broker groups, so that the groups take turns at being
+    /// polled first.
     pub(super) receive_round_robin_counter: AtomicUsize,
     liveness: Mutex<GrpcClientLiveness>,
-    pub_sub_settings: Mutex<GrpcClientPubSubSettings>,
+    pub_sub_settings: Mutex<PubSubSettings>,
     auto_renew_consumer_id: PopAutoRenewConsumerId,
-    /// Batches that a push consumer has just got, oldest first. The log does not name their holder.
+    /// Batches that a push consumer has just received, oldest first. The log does not name their
+    /// holder yet.
     batches_awaiting_first_renewal: Mutex<VecDeque<AutoRenewedPopBatch>>,
-    /// The other batches that it handles.
+    /// The batches in flight whose holder is in the log, and whose leases this session renews.
     auto_renewed_batches: Mutex<Vec<AutoRenewedPopBatch>>,
 }
 
@@ -230,9 +242,10 @@ impl GrpcClientSession for GrpcSession {
         if !MessageRecordView::parse(record).is_ok_and(may_see) {
             return false;
         }
+
         let stored = Bytes::copy_from_slice(record);
-        let command = delivery::transaction_check_command(&stored, self.namespace.get());
-        let command = command.and_then(|command| self.count_check(command, record.len()));
+        let command = delivery::transaction_check_command(&stored, self.namespace.get())
+            .and_then(|command| self.reserve_for_check(command, record.len()));
         match (command, &mut self.liveness.lock().telemetry_sender) {
             // If the client has gone or is busy, the broker asks again in the next round.
             (Some(command), Some(commands)) => commands.try_send(Ok(command)).is_ok(),
@@ -247,15 +260,15 @@ impl GrpcClientSession for GrpcSession {
             ..TelemetryCommand::default()
         };
         if let Some(commands) = &mut self.liveness.lock().telemetry_sender {
-            // If the client has gone or is busy, it is told after its next complete set.
+            // If the client is gone or busy, it is notified again after its next full sync.
             let _ = commands.try_send(Ok(command));
         }
     }
 
     fn close(&self) {
-        let profile = self.pub_sub_settings.lock();
+        let settings = self.pub_sub_settings.lock();
         let was_open = self.is_open.swap(false, Ordering::AcqRel);
-        drop(profile);
+        drop(settings);
         if was_open {
             client_manage::connection_closed(&self.broker, self.id);
             self.quota_permits.release();
@@ -307,7 +320,8 @@ impl GrpcSession {
         &self.principal
     }
 
-    /// From now on, commands name topics without this namespace. The first call counts.
+    /// From now on, commands strip this namespace from topic names. Only the first call takes
+    /// effect.
     pub(super) fn set_namespace(&self, namespace: &Namespace) {
         self.namespace.get_or_init(|| namespace.clone());
     }
@@ -316,11 +330,12 @@ impl GrpcSession {
         self.is_open.load(Ordering::Acquire)
     }
 
-    /// Notes that the client has made this call.
+    /// Records that the client has made a call, which keeps the session alive.
     pub(super) fn touch(&self, call: &GrpcCallContext) {
-        let mut presence = self.liveness.lock();
-        (presence.idle_ticks, presence.disconnected_ticks) = (0, 0);
-        call.note_connection(&mut presence.connection);
+        let mut liveness = self.liveness.lock();
+        liveness.idle_ticks = 0;
+        liveness.disconnected_ticks = 0;
+        call.note_connection(&mut liveness.connection);
     }
 
     /// Closes the session if the client has gone, and renews or ends its leases.
@@ -332,30 +347,31 @@ impl GrpcSession {
         self.renew();
     }
 
-    /// From now on, commands go to this stream.
+    /// Sends all further commands to this telemetry stream.
     pub(super) fn attach(&self, commands: TelemetrySender) {
         self.liveness.lock().telemetry_sender = Some(commands);
     }
 
-    /// The stream has ended.
+    /// Forgets a telemetry stream that has ended, unless a newer one has replaced it.
     pub(super) fn detach(&self, commands: &TelemetrySender) {
         let current = &mut self.liveness.lock().telemetry_sender;
         current.take_if(|current| current.same_receiver(commands));
     }
 
-    /// Counts a check with a record of so many bytes until the client takes it. That may take long,
-    /// so it gets only spare memory; `None` if there is none.
-    fn count_check(
+    /// Charges a transaction check to the memory budget until the client reads it. That may take
+    /// long, so only spare memory is used. Returns `None` if there is none.
+    fn reserve_for_check(
         &self,
         mut command: TelemetryCommand,
-        stored: usize,
+        record_bytes: usize,
     ) -> Option<TelemetryCommand> {
         let check = command.recover_orphaned_transaction_command.as_mut()?;
         let body = &mut check.message.as_mut()?.body;
         let pool = &self.broker.node.memory.responses;
-        let bytes = stored.max(body.len());
+        let bytes = record_bytes.max(body.len());
         if bytes > SMALL_CHECK_BYTES {
-            // One that is larger than the spare memory must get its turn, too.
+            // Ask for at most a quarter of the pool, or a very large message would never be
+            // checked.
             let mut memory = pool.try_reserve_spare(bytes.min(pool.limit() / 4))?;
             memory.resize(bytes);
             *body = memory.attach(std::mem::take(body));
@@ -363,8 +379,8 @@ impl GrpcSession {
         Some(command)
     }
 
-    /// The fair lock that keeps sends to this topic in order. `None` if they have no quota, and
-    /// none waits.
+    /// The fair lock that keeps the client's sends to this topic in order while they wait for a
+    /// quota. `None` if no quota applies and no send is waiting.
     pub(super) fn throttle_queue(
         &self,
         principal: &Principal,
@@ -374,78 +390,88 @@ impl GrpcSession {
         if let Some(queue) = queues.get(topic).and_then(Weak::upgrade) {
             return Some(queue);
         }
+
         let topics = self.broker.metadata.topics.table();
         let has_topic_quota = || {
             topics
                 .get(topic)
-                .is_some_and(|t| !t.quotas(None).is_empty())
+                .is_some_and(|topic| !topic.quotas(None).is_empty())
         };
-        (principal.quota().is_some() || has_topic_quota()).then(|| {
-            let queue = Arc::default();
-            queues.retain(|_, queue| queue.strong_count() > 0);
-            queues.insert(topic.to_owned(), Arc::downgrade(&queue));
-            queue
-        })
+        if principal.quota().is_none() && !has_topic_quota() {
+            return None;
+        }
+
+        let queue = Arc::default();
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        queues.insert(topic.to_owned(), Arc::downgrade(&queue));
+        Some(queue)
     }
 
-    /// Notes that the client sends to a topic, if it may and there is room. Returns whether that is
-    /// new.
+    /// Records that the client sends to a topic, if it is allowed to and there is room. Returns
+    /// whether the topic was added.
     pub(super) fn add_publication(&self, principal: &Principal, topic: &str) -> bool {
-        let publishes = &mut self.pub_sub_settings.lock().publishing_topics;
-        !publishes.contains(topic)
-            && publishes.len() < MAX_TOPICS
-            && principal.may(request_code::SEND_MESSAGE_V2, published(topic))
-            && self.is_open()
-            && self.broker.clients.registration_memory.admit(
-                self.id,
-                ConnectionRegistrationItem::Producer(topic.to_owned()),
-            )
-            && publishes.insert(topic.to_owned())
+        let topics = &mut self.pub_sub_settings.lock().publishing_topics;
+        if topics.contains(topic) || topics.len() >= MAX_TOPICS {
+            return false;
+        }
+        if !principal.may(request_code::SEND_MESSAGE_V2, published(topic)) || !self.is_open() {
+            return false;
+        }
+
+        let item = ConnectionRegistrationItem::Producer(topic.to_owned());
+        let has_room = self.broker.clients.registration_memory.admit(self.id, item);
+        has_room && topics.insert(topic.to_owned())
     }
 
-    /// Notes that the client consumes a topic. Returns whether that is new.
+    /// Records that the client consumes a topic. Returns whether that changed its subscriptions or
+    /// its group.
     pub(super) fn add_subscription(
         &self,
         subscription: AuthorizedSubscription<'_>,
         is_push: bool,
     ) -> Result<bool, RequestError> {
-        let (subject, (kind, expression)) = subscription;
-        let mut profile = self.pub_sub_settings.lock();
-        let known = profile.filters_by_topic.get(&*subject.topic);
-        let is_known = known.is_some_and(|(k, e)| k == kind && e == expression);
-        let is_full = known.is_none() && profile.filters_by_topic.len() >= MAX_TOPICS;
-        if is_full || is_known && profile.consumer_group == *subject.group {
+        let (request, (kind, expression)) = subscription;
+        let mut settings = self.pub_sub_settings.lock();
+
+        let old_filter = settings.filters_by_topic.get(&*request.topic);
+        let has_same_filter = old_filter.is_some_and(|(k, e)| k == kind && e == expression);
+        let is_unchanged = has_same_filter && settings.consumer_group == *request.group;
+        let is_full = old_filter.is_none() && settings.filters_by_topic.len() >= MAX_TOPICS;
+        if is_full || is_unchanged {
             return Ok(false);
         }
-        self.admit(&mut profile, &subject.group, is_push, &[subscription])?;
+
+        self.admit(&mut settings, &request.group, is_push, &[subscription])?;
         Ok(true)
     }
 
-    /// Notes that the client belongs to a group, and that it consumes these topics.
+    /// Records that the client belongs to a group and consumes these topics. `kind` is its
+    /// [`client_type`].
     pub(super) fn join_group(
         &self,
         group: &Authorized<ConsumerGroupAclRequest>,
         kind: i32,
         subscriptions: &[AuthorizedSubscription<'_>],
     ) -> Result<(), RequestError> {
-        let mut profile = self.pub_sub_settings.lock();
+        let mut settings = self.pub_sub_settings.lock();
         self.admit(
-            &mut profile,
+            &mut settings,
             &group.0,
             is_push_consumer(kind),
             subscriptions,
         )?;
-        profile.is_lite_consumer |= matches!(
+        settings.is_lite_consumer |= matches!(
             kind,
             client_type::LITE_PUSH_CONSUMER | client_type::LITE_SIMPLE_CONSUMER
         );
         Ok(())
     }
 
-    /// Sets the group and adds subscriptions. Fails and changes nothing if the ledger has no room.
+    /// Sets the group and adds subscriptions. Fails without a change if the registration memory has
+    /// no room for them.
     fn admit(
         &self,
-        profile: &mut GrpcClientPubSubSettings,
+        settings: &mut PubSubSettings,
         group: &str,
         is_push: bool,
         added: &[AuthorizedSubscription<'_>],
@@ -453,24 +479,30 @@ impl GrpcSession {
         if !self.is_open() {
             return Ok(());
         }
-        let mut all: BTreeMap<_, _> = profile.filters().collect();
+
+        // Work on a copy until the memory is granted.
+        let mut merged: BTreeMap<_, _> = settings.filters().collect();
         let mut changed = Vec::new();
-        for (subject, filter) in added {
-            let topic = &*subject.topic;
-            let has_room = all.len() < MAX_TOPICS || all.contains_key(topic);
-            if has_room && all.insert(topic, *filter) != Some(*filter) {
+        for (request, filter) in added {
+            let topic = &*request.topic;
+            let has_room = merged.len() < MAX_TOPICS || merged.contains_key(topic);
+            if has_room && merged.insert(topic, *filter) != Some(*filter) {
                 changed.push((topic, *filter));
             }
         }
-        let ledger = &self.broker.clients.registration_memory;
-        if !ledger.admit_session(self.id, group, all.into_iter().map(subscription)) {
+
+        let registration_memory = &self.broker.clients.registration_memory;
+        if !registration_memory.admit_session(self.id, group, merged.into_iter().map(subscription))
+        {
             return Err(client_manage::no_room());
         }
+
         for (topic, (kind, expression)) in changed {
             let filter = (kind.to_owned(), expression.to_owned());
-            profile.filters_by_topic.insert(topic.to_owned(), filter);
+            settings.filters_by_topic.insert(topic.to_owned(), filter);
         }
-        (profile.consumer_group, profile.is_push_consumer) = (group.to_owned(), is_push);
+        settings.consumer_group = group.to_owned();
+        settings.is_push_consumer = is_push;
         Ok(())
     }
 
@@ -478,20 +510,21 @@ impl GrpcSession {
         self.pub_sub_settings.lock().is_lite_consumer
     }
 
-    /// The client has said that it stops. Elsewhere than on a master, its subscriptions expire.
+    /// Removes the lite subscriptions of a client that has announced its shutdown. Only a master
+    /// can do this; otherwise the subscriptions are left to expire.
     pub(super) fn end_lite_subscriptions(&self) {
-        let profile = self.pub_sub_settings.lock();
-        if profile.is_lite_consumer && self.broker.node.is_master() {
-            let own = (&*profile.consumer_group, &*self.client_id);
+        let settings = self.pub_sub_settings.lock();
+        if settings.is_lite_consumer && self.broker.node.is_master() {
+            let client = (&*settings.consumer_group, &*self.client_id);
             self.broker
                 .lite_subscriptions
-                .remove_clients(|key, _| (key.group, key.client_id) == own);
+                .remove_clients(|key, _| (key.group, key.client_id) == client);
         }
     }
 
     pub(super) fn is_simple_consumer(&self) -> bool {
-        let profile = self.pub_sub_settings.lock();
-        !profile.is_push_consumer && !profile.consumer_group.is_empty()
+        let settings = self.pub_sub_settings.lock();
+        !settings.is_push_consumer && !settings.consumer_group.is_empty()
     }
 
     /// Registers the client, and waits until the name servers know the retry topic of its group.
@@ -501,7 +534,7 @@ impl GrpcSession {
     ) -> Result<(), RequestError> {
         self.register(principal)?;
         if !self.broker.is_metadata_published() {
-            // The next heartbeat creates again what was lost.
+            // If this fails, the next heartbeat recreates what was lost.
             let _ = self
                 .broker
                 .publish_metadata(MetadataAckLevel::Appended)
@@ -512,31 +545,35 @@ impl GrpcSession {
 
     /// Registers the client, as remoting clients do every 30 s.
     pub(super) fn register(self: &Arc<Self>, principal: &Principal) -> Result<(), RequestError> {
-        let profile = self.pub_sub_settings.lock();
-        let heartbeat = principal.authorize(profile.heartbeat(&self.client_id))?;
-        if self.is_open() {
-            let info = ClientChannelInfo {
-                connection_id: self.id,
-                user: principal.user().map(Arc::from),
-                peer: principal.address(),
-                client_id: Arc::clone(&self.client_id),
-                language: self.language,
-                version: self.client_version,
-                last_heartbeat_at: self.broker.node.clock.monotonic(),
-            };
-            let session: Weak<Self> = Arc::downgrade(self);
-            self.broker
-                .clients
-                .connections
-                .insert_session(self.id, session);
-            client_manage::register(&self.broker, &heartbeat, &info)?;
-            self.forwarder.lock().renew(&self.broker, self);
+        let settings = self.pub_sub_settings.lock();
+        let heartbeat = principal.authorize(settings.heartbeat(&self.client_id))?;
+        if !self.is_open() {
+            return Ok(());
         }
+
+        let info = ClientChannelInfo {
+            connection_id: self.id,
+            user: principal.user().map(Arc::from),
+            peer: principal.address(),
+            client_id: Arc::clone(&self.client_id),
+            language: self.language,
+            version: self.client_version,
+            last_heartbeat_at: self.broker.node.clock.monotonic(),
+        };
+
+        let session: Weak<Self> = Arc::downgrade(self);
+        self.broker
+            .clients
+            .connections
+            .insert_session(self.id, session);
+        client_manage::register(&self.broker, &heartbeat, &info)?;
+        self.forwarder.lock().renew(&self.broker, self);
         Ok(())
     }
 
-    /// Notes that a push consumer got messages, and calls [`Self::record_holder`] for them after
-    /// [`HOLDER_RECORD_DELAY`]. One task does that for as long as there are new batches.
+    /// Records that a push consumer has received messages, and calls [`Self::record_holder`] for
+    /// them after [`HOLDER_RECORD_DELAY`]. A single task does this for as long as new batches
+    /// arrive.
     pub(super) fn track_leases(self: &Arc<Self>, job: &ValidatedPopRequest, popped: &PopResult) {
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
         let has_task = !unrecorded.is_empty();
@@ -550,6 +587,7 @@ impl GrpcSession {
         if has_task {
             return;
         }
+
         let session = Arc::clone(self);
         let mut count = unrecorded.len();
         drop(unrecorded);
@@ -561,89 +599,101 @@ impl GrpcSession {
         });
     }
 
-    /// Stores that the client holds the oldest `count` of its new batches, unless they are
-    /// acknowledged. From now on their leases are renewed, also by another master. Returns how many
-    /// batches are left to record.
+    /// Logs the client as the holder of the oldest `count` of its new batches, unless they are
+    /// already acknowledged. From then on their leases are renewed, even by another master. Returns
+    /// how many batches remain to be recorded.
     pub(super) fn record_holder(&self, count: usize) -> usize {
         let broker = &*self.broker;
         if !self.is_open() {
             return 0;
         }
-        let mut writer = PopLeaseRecordEncoder::default();
+
+        let mut encoder = PopLeaseRecordEncoder::default();
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
         let count = count.min(unrecorded.len());
         for held in unrecorded.drain(..count) {
-            let place = (held.queue, held.batch);
+            let location = (held.queue, held.batch);
             let holder = Some(self.auto_renew_consumer_id);
             if leases::renew(
                 broker,
                 &held.group,
                 &held.topic,
-                place,
+                location,
                 LEASE_MS,
                 holder,
-                &mut writer,
+                &mut encoder,
             ) {
                 self.auto_renewed_batches.lock().push(held);
             }
         }
-        let left = unrecorded.len();
+        let remaining = unrecorded.len();
         drop(unrecorded);
-        self.store(&mut writer);
-        left
+
+        self.store(&mut encoder);
+        remaining
     }
 
-    /// Renews the leases of messages that the client still handles. If it has gone, they end soon.
+    /// Renews the leases of the messages that the client is still processing. If the session is
+    /// closed, shortens them instead, so that the messages are soon redelivered.
     pub(super) fn renew(&self) {
         let broker = &*self.broker;
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
-        let mut writer = PopLeaseRecordEncoder::default();
-        let mut added = broker.pop_leases.claim(self.auto_renew_consumer_id);
+        let mut encoder = PopLeaseRecordEncoder::default();
+
+        // Adopt the leases that the log attributes to this client, for example after a failover.
+        let mut adopted = broker.pop_leases.claim(self.auto_renew_consumer_id);
         if !is_open {
-            added.extend(self.batches_awaiting_first_renewal.lock().drain(..));
+            adopted.extend(self.batches_awaiting_first_renewal.lock().drain(..));
         }
         let mut batches = self.auto_renewed_batches.lock();
-        if !added.is_empty() {
+        if !adopted.is_empty() {
             // The session has some of them already if this broker was the master before.
-            batches.append(&mut added);
+            batches.append(&mut adopted);
             batches.sort_unstable();
             batches.dedup_by(|a, b| {
                 (&a.group, &a.topic, a.queue, a.batch) == (&b.group, &b.topic, b.queue, b.batch)
             });
         }
+
+        // Keep a batch for as long as it needs further renewals.
         batches.retain_mut(|held| {
-            if is_open && held.invisible_until_ms > now + RENEW_BEFORE_MS {
+            let is_due = held.invisible_until_ms <= now + RENEW_BEFORE_MS;
+            if is_open && !is_due {
                 return true;
             }
             if is_open && now - held.batch.pop_time > RENEWED_FOR_MS {
                 return false;
             }
-            let time = if is_open {
+
+            let lease_ms = if is_open {
                 LEASE_MS
             } else {
                 DISCONNECTED_LEASE_MS
             };
-            held.invisible_until_ms = now + time;
-            let place = (held.queue, held.batch);
+            held.invisible_until_ms = now + lease_ms;
+            let location = (held.queue, held.batch);
             let holder = is_open.then_some(self.auto_renew_consumer_id);
-            leases::renew(
+            let is_renewed = leases::renew(
                 broker,
                 &held.group,
                 &held.topic,
-                place,
-                time,
+                location,
+                lease_ms,
                 holder,
-                &mut writer,
-            ) && is_open
+                &mut encoder,
+            );
+            is_renewed && is_open
         });
         drop(batches);
-        self.store(&mut writer);
+
+        self.store(&mut encoder);
     }
 
-    fn store(&self, writer: &mut PopLeaseRecordEncoder) {
+    /// Writes the encoded lease changes to the log.
+    fn store(&self, encoder: &mut PopLeaseRecordEncoder) {
         let broker = &*self.broker;
-        match leases::store(broker, writer) {
+        match leases::store(broker, encoder) {
             Ok(Some(_)) => broker.store.drive(),
             Ok(None) => {}
             Err(error) => {

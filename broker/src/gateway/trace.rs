@@ -1,8 +1,8 @@
 //! Writes message traces for gRPC clients, which write none themselves.
 //!
-//! A call only adds records to a bounded buffer. One task stores them with the client as their
-//! sender, so tools show them like those of remoting clients. What does not fit or cannot be stored
-//! is dropped.
+//! A call only adds records to a bounded buffer. A single task stores them with the client as their
+//! sender, so that tools show them like the traces of remoting clients. Records that do not fit or
+//! cannot be stored are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,26 +31,26 @@ use crate::authorization::{Principal, published};
 use crate::forward::{MasterConnectionsByBrokerName, is_serving_master};
 use crate::request_error::RequestError;
 
-/// Records wait so long for others of their client.
+/// How long records are buffered, so that those of one client can share a trace message.
 const LINGER: Duration = Duration::from_millis(100);
-/// Limit of the records that wait. As many may be on their way to the log.
+/// The size limit of the buffer. As many bytes again may be in flight to the log.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
-/// A trace message of this size takes no more records. Its keys, which are in its body too, then
-/// fit into the properties of a message.
+/// A trace message of this size takes no more records. Its keys are also part of its body, so this
+/// ensures that they fit into the properties of a message.
 const FULL_MESSAGE_BYTES: usize = 16 << 10;
 /// Most messages of one call that are traced.
 const MAX_RECORDS_PER_CALL: usize = 1_024;
 
-/// Records of one client.
+/// A message for the trace topic, with the records of one client.
 struct TraceMessage {
     sender: Principal,
-    /// A key that came twice would make a search return the message twice.
+    /// A set, because a duplicate key would make a search return the message twice.
     keys: BTreeSet<String>,
     body: String,
 }
 
 impl TraceMessage {
-    /// The value of `KEYS`, and all properties.
+    /// Returns the value of the `KEYS` property, and the encoded properties.
     fn properties(&self) -> (String, Vec<u8>) {
         let keys = Vec::from_iter(self.keys.iter().map(String::as_str)).join(" ");
         let mut properties = Vec::new();
@@ -72,6 +72,8 @@ impl TraceBuffer {
             self.dropped_records += 1;
             return;
         }
+
+        // Continue the client's last message if it has room, or begin a new one.
         let messages = self.messages_by_client.entry(sender.address()).or_default();
         let has_room = |last: &mut TraceMessage| {
             last.body.len() < FULL_MESSAGE_BYTES && last.sender.user() == sender.user()
@@ -81,6 +83,7 @@ impl TraceBuffer {
             keys: BTreeSet::new(),
             body: String::new(),
         });
+
         let line = record.encode();
         self.bytes += line.len();
         message.body += &line;
@@ -109,7 +112,7 @@ pub(super) struct ClientTracer<'a> {
 }
 
 impl MessageTracer {
-    /// `None` without `traceTopicEnable`.
+    /// Creates the broker's tracer; `None` unless `traceTopicEnable` is set.
     pub(super) fn of(broker: &Arc<BrokerState>) -> Option<Self> {
         let config = &broker.node.settings.raw_config;
         config.trace_topic_enable.then(|| Self {
@@ -121,8 +124,8 @@ impl MessageTracer {
         })
     }
 
-    /// `None` if a remoting client would leave no trace either: `traceOn` is off, or the user may not
-    /// send to the trace topic.
+    /// The tracer for one client's calls. `None` if a remoting client would leave no trace either,
+    /// because `traceOn` is off or the user may not send to the trace topic.
     pub(super) fn for_client<'a>(&'a self, client: &'a Principal) -> Option<ClientTracer<'a>> {
         let is_traced = self.broker.node.config().trace_on
             && client.may(request_code::SEND_MESSAGE_V2, published(&self.topic));
@@ -139,41 +142,43 @@ impl MessageTracer {
             loop {
                 self.has_records.notified().await;
                 tokio::time::sleep(LINGER).await;
-                let loss = self.flush(group_commit).await;
-                if let Some(reason) = loss.as_ref().filter(|_| !was_dropping) {
+                let drop_reason = self.flush(group_commit).await;
+                if !was_dropping && let Some(reason) = &drop_reason {
                     tracing::warn!(reason, "message traces of gRPC clients are dropped");
                 }
-                was_dropping = loss.is_some();
+                was_dropping = drop_reason.is_some();
             }
         };
         stop.run_until_cancelled(storing).await;
     }
 
-    /// Returns why records were dropped, if some were.
+    /// Stores the buffered records. If some were dropped, returns the reason.
     async fn flush(&self, group_commit: &Arc<GroupCommit>) -> Option<String> {
         let buffer = std::mem::take(&mut *self.buffer.lock());
-        let mut loss = (buffer.dropped_records > 0).then(|| "the buffer is full".to_owned());
+        let mut drop_reason = (buffer.dropped_records > 0).then(|| "the buffer is full".to_owned());
         let messages = buffer.messages_by_client.into_values().flatten();
+
         if is_serving_master(&self.broker) {
             for message in messages {
                 if let Err(error) = self.append(&message) {
-                    loss = Some(error.to_string());
+                    drop_reason = Some(error.to_string());
                 }
-                // One at a time, so that they never take the room of messages.
+                // Write one at a time, so that traces never take buffer space from real messages.
                 group_commit.write().await;
             }
         } else if let Err(error) = self.send_to_master(messages.collect()).await {
-            loss = Some(error.remark);
+            drop_reason = Some(error.remark);
         }
-        loss
+        drop_reason
     }
 
     fn append(&self, message: &TraceMessage) -> Result<(), PutError> {
         let broker = &*self.broker;
-        // Otherwise refused sends would keep the log of a closed broker growing.
+        // Otherwise the traces of rejected sends would keep growing the log of a read-only broker.
         if !perm::is_writable(broker.node.config().broker_permission) {
             return Err(PutError::Busy("brokerPermission forbids writes"));
         }
+
         let topic = system_topic(broker, &self.topic)?;
         let (keys, properties) = message.properties();
         let stored = PutMessage {
@@ -192,6 +197,7 @@ impl MessageTracer {
             keys: &keys,
         };
         let appended = broker.store.append(&[stored])?;
+
         let stats = &broker.node.stats;
         let bytes = appended.end_phy_offset - appended.phy_offset;
         stats.put(topic.stats(stats), 1, bytes);
@@ -202,6 +208,7 @@ impl MessageTracer {
         let broker = &self.broker;
         let links = &self.master_connections;
         let link = links.get(broker, &self.topic, broker.node.name()).await?;
+
         let send = |message: TraceMessage| {
             let (_, properties) = message.properties();
             let header = SendMessageRequestHeader {
@@ -216,6 +223,7 @@ impl MessageTracer {
                 .with_body(message.body);
             link.send(broker, &message.sender, request)
         };
+
         for response in join_all(messages.into_iter().map(send)).await {
             RequestError::check(response?)?;
         }
@@ -223,7 +231,8 @@ impl MessageTracer {
     }
 }
 
-/// Pairs the two records of a delivery. It stays the same if the consumer extends its lease.
+/// The id that pairs the `SubBefore` and `SubAfter` records of a delivery. It stays the same if the
+/// consumer extends its lease.
 fn request_id(group: &str, handle: &ReceiptHandle) -> String {
     let kind = handle.queue.topic_kind as u8;
     let id = handle.queue.id;
@@ -237,7 +246,7 @@ fn saturating_i32(number: impl TryInto<i32>) -> i32 {
 }
 
 impl ClientTracer<'_> {
-    /// A record of this moment.
+    /// A new record with the current time and the client's address.
     fn record(&self, trace_type: TraceType, group: &str) -> TraceRecord {
         let node = &self.tracer.broker.node;
         TraceRecord {
@@ -262,7 +271,8 @@ impl ClientTracer<'_> {
         }
     }
 
-    /// The records of a send, for [`Self::sent`]. The producer group of a gRPC client is its topic.
+    /// Prepares the records of a send request, which [`Self::sent`] completes. The producer group
+    /// of a gRPC client is its topic.
     pub(super) fn sending(&self, messages: &[Message]) -> Vec<TraceRecord> {
         let record = |message: &Message| {
             let topic = message.topic.as_ref().map_or("", |topic| &topic.name);
@@ -286,6 +296,7 @@ impl ClientTracer<'_> {
             }
             record
         };
+
         messages
             .iter()
             .take(MAX_RECORDS_PER_CALL)
@@ -293,10 +304,11 @@ impl ClientTracer<'_> {
             .collect()
     }
 
-    /// `entries` is empty if the whole call has failed.
+    /// Completes the records of a send request with its results, and buffers them. `entries` is
+    /// empty if the whole call failed.
     pub(super) fn sent(&self, records: Vec<TraceRecord>, entries: &[SendResultEntry]) {
-        for (at, mut record) in records.into_iter().enumerate() {
-            record.success = entries.get(at).is_some_and(|entry| is_ok(&entry.status));
+        for (index, mut record) in records.into_iter().enumerate() {
+            record.success = entries.get(index).is_some_and(|entry| is_ok(&entry.status));
             record.cost_ms = self.elapsed_ms(record.time_ms.unwrap_or(0));
             self.push(&record);
         }
@@ -318,7 +330,8 @@ impl ClientTracer<'_> {
         });
     }
 
-    /// The broker has accepted that the consumer has handled a message, or has failed to.
+    /// Traces that a consumer has reported success or failure for a message, and that the broker
+    /// has accepted the report.
     pub(super) fn consumed(&self, group: &str, message_id: &str, handle: &str, success: bool) {
         if let Ok(handle) = handle.parse::<ReceiptHandle>() {
             self.push(&TraceRecord {

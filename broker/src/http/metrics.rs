@@ -1,10 +1,11 @@
-//! What the broker tells about itself in `/metrics`, under names of our own.
+//! The metrics in `/metrics` that have RocketCluster's own names. Those with Apache's names are in
+//! [`upstream_metrics`].
 //!
-//! Counters of the send path are plain atomics. All other values are read when somebody asks for
-//! the metrics.
+//! The counters on the send path are plain atomics. All other values are read during a scrape.
 
 use std::sync::atomic::Ordering;
 
+use broker_core::BrokerState;
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use remoting::metrics::{MetricLabels, MetricsPage};
 
@@ -17,16 +18,37 @@ use crate::replication::ha;
 pub(super) fn text(context: &BrokerContext) -> String {
     let broker = &context.state;
     let settings = &broker.node.settings;
-    // The first three are upstream's, on every metric.
+
+    // Upstream puts these three labels on every metric.
     let mut page = MetricsPage::new(vec![
         ("cluster", settings.raw_config.broker_cluster_name.clone()),
         ("node_type", "broker".to_owned()),
         ("node_id", settings.raw_config.broker_name.clone()),
     ]);
+
+    add_identity(&mut page, broker);
+    add_traffic(&mut page, broker);
+    add_load(&mut page, broker);
+    add_transactions(&mut page, broker);
+    add_status(&mut page, broker);
+    add_security(&mut page, broker);
+    add_store(&mut page, broker);
+    add_replicas(&mut page, context);
+    match context.dledger.get() {
+        Some(group) => group.write_metrics(&mut page),
+        None => ha::write_metrics(&mut page, broker),
+    }
+    upstream_metrics::add(&mut page, broker);
+    add_process(&mut page, broker.node.boot_timestamp);
+
+    page.text()
+}
+
+fn add_identity(page: &mut MetricsPage, broker: &BrokerState) {
     let identity = vec![
         ("id", broker.node.role.current().broker_id.to_string()),
         ("address", broker.node.address()),
-        ("config_hash", settings.config_file_hash.clone()),
+        ("config_hash", broker.node.settings.config_file_hash.clone()),
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
     ];
     page.gauges(
@@ -34,7 +56,12 @@ pub(super) fn text(context: &BrokerContext) -> String {
         "identity of this broker, and the hash of the configuration file with which it started",
         vec![(identity, 1)],
     );
+}
+
+/// Adds the totals of messages and requests.
+fn add_traffic(page: &mut MetricsPage, broker: &BrokerState) {
     let stats = &broker.node.stats;
+    let metrics = &broker.node.metrics;
     page.counter(
         "rocketmq_broker_put_messages",
         "messages stored",
@@ -45,34 +72,39 @@ pub(super) fn text(context: &BrokerContext) -> String {
         "bytes of stored messages",
         stats.put_size_total(),
     );
+
+    let failures = metrics
+        .failed_sends
+        .by_status()
+        .map(|(status, count)| (vec![("status", status.to_owned())], count));
     page.counters(
         "rocketmq_broker_put_failed",
-        "sends that did not get SEND_OK, by status; OTHER stands for mistakes of clients",
-        broker
-            .node
-            .metrics
-            .failed_sends
-            .by_status()
-            .map(|(status, count)| (vec![("status", status.to_owned())], count))
-            .collect(),
+        "send requests that did not get SEND_OK, by status; OTHER stands for client errors",
+        failures.collect(),
     );
+
     page.requests(
         "rocketmq_broker_requests",
-        "requests received, by code, without those that send, pull, pop or acknowledge messages",
-        &broker.node.metrics.requests,
+        "requests received, by code, except those that send, pull, pop or acknowledge messages",
+        &metrics.requests,
     );
     page.counter(
         "rocketmq_broker_get_messages",
-        "messages given to consumers",
+        "messages delivered to consumers",
         stats.get_total(),
     );
-    let (buckets, sum) = broker.node.metrics.put_latency.buckets();
+
+    let (buckets, sum) = metrics.put_latency.buckets();
     page.histogram(
         "rocketmq_broker_put_latency_seconds",
-        "time from reading a send to its response",
+        "time from reading a send request to responding to it",
         buckets,
         sum,
     );
+}
+
+/// Adds the connections, the waiting requests and the memory budget.
+fn add_load(page: &mut MetricsPage, broker: &BrokerState) {
     page.gauge(
         "rocketmq_broker_connections",
         "open connections",
@@ -80,57 +112,64 @@ pub(super) fn text(context: &BrokerContext) -> String {
     );
     page.gauge(
         "rocketmq_broker_long_polls",
-        "pulls that wait for messages",
+        "long polls that are waiting for messages",
         broker.suspended_polls.len(),
     );
+
     page.gauge(
         "rocketmq_broker_waiting_sends",
-        "sends that wait for the log",
+        "send requests that are waiting for the log to be written, flushed or replicated",
         broker.pending_send_acks.waiting(),
     );
     page.gauge(
         "rocketmq_broker_in_flight_bytes",
-        "bytes of sends that wait for the log",
+        "bytes of the send requests that are waiting for the log to be written, flushed or replicated",
         broker.pending_send_acks.bytes_in_flight(),
     );
+
     page.memory("rocketmq_broker", &broker.node.memory);
-    let transactions = &broker.node.metrics;
-    for (name, help, count) in [
-        (
-            "rocketmq_commit_messages",
-            "transactions that were committed",
-            &transactions.committed_transactions,
-        ),
-        (
-            "rocketmq_rollback_messages",
-            "transactions that were rolled back",
-            &transactions.rolled_back_transactions,
-        ),
-    ] {
-        page.counter(name, help, count.load(Ordering::Relaxed));
-    }
+}
+
+fn add_transactions(page: &mut MetricsPage, broker: &BrokerState) {
+    let metrics = &broker.node.metrics;
+    page.counter(
+        "rocketmq_commit_messages",
+        "transactions that were committed",
+        metrics.committed_transactions.load(Ordering::Relaxed),
+    );
+    page.counter(
+        "rocketmq_rollback_messages",
+        "transactions that were rolled back",
+        metrics.rolled_back_transactions.load(Ordering::Relaxed),
+    );
+
+    let half_topic_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     page.gauge(
         "rocketmq_half_messages",
-        "half messages whose producers have not decided; 0 on a slave",
-        broker
-            .half_messages
-            .count(broker.store.max_offset(TRANS_HALF_TOPIC, 0)),
+        "half messages that are neither committed nor rolled back yet; 0 on a slave",
+        broker.half_messages.count(half_topic_end),
     );
+}
+
+/// Adds the broker's role, the size of its metadata and its registration with the name servers.
+fn add_status(page: &mut MetricsPage, broker: &BrokerState) {
     page.flag(
         "rocketmq_broker_acting_master",
-        "1 while this slave sends what is due to other groups, because its master is gone",
+        "1 while this slave acts for its absent master and sends due messages to other broker groups",
         broker.acting_master.is_acting(),
     );
+
     page.gauge(
         "rocketmq_broker_topics",
-        "topics",
+        "topics on this broker",
         broker.metadata.topics.table().len(),
     );
     page.gauge(
         "rocketmq_broker_lite_subscriptions",
-        "subscriptions to lite topics, which maxLiteSubscriptionCount limits",
+        "subscriptions to lite topics; limited by maxLiteSubscriptionCount",
         broker.lite_subscriptions.len(),
     );
+
     page.gauge(
         "rocketmq_broker_registered_name_servers",
         "name servers that accepted the last registration",
@@ -138,10 +177,12 @@ pub(super) fn text(context: &BrokerContext) -> String {
     );
     page.gauge(
         "rocketmq_broker_known_name_servers",
-        "name servers known by address",
+        "name servers whose addresses this broker knows",
         broker.node.registrar.state().known_servers(),
     );
-    security(&mut page, broker);
+}
+
+fn add_store(page: &mut MetricsPage, broker: &BrokerState) {
     let marks = broker.store.watermarks();
     let positions = [
         ("min", broker.store.min_phy_offset()),
@@ -157,27 +198,29 @@ pub(super) fn text(context: &BrokerContext) -> String {
             .map(|(name, position)| (vec![("mark", name.to_owned())], position))
             .into(),
     );
-    let figures = broker.store.stats();
+
+    let stats = broker.store.stats();
     page.gauge(
         "rocketmq_store_disk_ratio",
-        "share of the disk of the log that is in use",
-        figures.commit_log_disk_ratio,
+        "used fraction of the disk that holds the log",
+        stats.commit_log_disk_ratio,
     );
     page.gauge(
         "rocketmq_store_dispatch_behind_bytes",
-        "bytes written but not in their queues yet",
-        figures.dispatch_behind_bytes,
+        "bytes written to the log but not yet dispatched to their queues",
+        stats.dispatch_behind_bytes,
     );
     page.gauge(
         "rocketmq_store_unflushed_bytes",
-        "bytes written but not on disk yet",
-        figures.unflushed_bytes,
+        "bytes written to the log but not yet flushed to disk",
+        stats.unflushed_bytes,
     );
     page.gauge(
         "rocketmq_store_queues",
-        "queues in memory",
-        figures.consume_queue_count,
+        "consume queues that are loaded in memory",
+        stats.consume_queue_count,
     );
+
     page.flag(
         "rocketmq_store_writable",
         "1 when the store accepts messages",
@@ -185,36 +228,28 @@ pub(super) fn text(context: &BrokerContext) -> String {
     );
     page.flag(
         "rocketmq_store_poisoned",
-        "1 after a failed write or fdatasync, until the restart",
+        "1 after a write or fdatasync has failed, until the broker is restarted",
         broker.store.poisoned().is_some(),
     );
-    replicas(&mut page, context);
-    match context.dledger.get() {
-        Some(group) => group.write_metrics(&mut page),
-        None => ha::write_metrics(&mut page, broker),
-    }
-    upstream_metrics::add(&mut page, broker);
-    process(&mut page, broker.node.boot_timestamp);
-    page.text()
 }
 
-/// Only a master reports the replicas of its group.
-fn replicas(page: &mut MetricsPage, context: &BrokerContext) {
+/// Adds the replica counts of the broker group. Only a master reports values.
+fn add_replicas(page: &mut MetricsPage, context: &BrokerContext) {
     let counts = health::replica_counts(context);
     for (name, help, count) in [
         (
             "rocketmq_broker_expected_replicas",
-            "on a master: brokers that its group should have, with itself",
+            "on a master: brokers that its group should have, including the master",
             counts.expected,
         ),
         (
             "rocketmq_broker_required_replicas",
-            "on a master: brokers that must be in sync for a send to succeed, with itself",
+            "on a master: brokers that must be in sync for a send request to succeed, including the master",
             counts.required,
         ),
         (
             "rocketmq_broker_in_sync_replicas",
-            "on a master: brokers of its group that are in sync, with itself",
+            "on a master: brokers of its group that are in sync, including the master",
             counts.in_sync,
         ),
     ] {
@@ -223,82 +258,82 @@ fn replicas(page: &mut MetricsPage, context: &BrokerContext) {
     }
 }
 
-/// TLS and access control.
-fn security(page: &mut MetricsPage, broker: &broker_core::BrokerState) {
+/// Adds the metrics of TLS and access control.
+fn add_security(page: &mut MetricsPage, broker: &BrokerState) {
     let tls = &broker.node.tls;
     page.counter(
         "rocketmq_tls_refused",
-        "connections refused: failed TLS handshakes, and connections without TLS if it is required",
+        "connections rejected because the TLS handshake failed, or because TLS is required and was not used",
         tls.rejected_count(),
     );
-    let expires = tls.expires().map(|at| (MetricLabels::new(), at));
+    let expires = tls.expires().map(|time| (MetricLabels::new(), time));
     page.gauges(
         "rocketmq_certificate_expiry_timestamp_seconds",
-        "when the first TLS certificate expires, in seconds since 1970",
+        "earliest expiry time of the TLS certificates, as a Unix timestamp",
         expires.into_iter().collect(),
     );
+
+    let is_authentication_enabled = broker.node.settings.raw_config.authentication_enabled;
     let denials = match &broker.node.acl {
         Some(acl) => Some(&acl.denial_counters),
-        None => broker
-            .node
-            .settings
-            .raw_config
-            .authentication_enabled
-            .then_some(&broker.metadata.users.denial_counters),
+        None => is_authentication_enabled.then_some(&broker.metadata.users.denial_counters),
     };
-    let refused = denials.map_or_else(Vec::new, |refusals| {
-        let reasons = [
-            ("unsigned", &refusals.unsigned),
-            ("signature", &refusals.bad_signature),
-            ("permission", &refusals.no_permission),
-        ];
-        reasons
-            .map(|(reason, count)| {
-                (
-                    vec![("reason", reason.to_owned())],
-                    count.load(Ordering::Relaxed),
-                )
-            })
-            .into()
-    });
+    let mut denial_rows = Vec::new();
+    if let Some(denials) = denials {
+        for (reason, count) in [
+            ("unsigned", &denials.unsigned),
+            ("signature", &denials.bad_signature),
+            ("permission", &denials.no_permission),
+        ] {
+            denial_rows.push((
+                vec![("reason", reason.to_owned())],
+                count.load(Ordering::Relaxed),
+            ));
+        }
+    }
     page.counters(
         "rocketmq_broker_requests_refused",
-        "requests refused by access control",
-        refused,
+        "requests rejected by access control",
+        denial_rows,
     );
+
     let acl = broker.node.acl.as_ref();
     let outdated = acl.map(|acl| (MetricLabels::new(), i64::from(acl.is_outdated())));
     page.gauges(
         "rocketmq_broker_accounts_outdated",
-        "1 while the files with accounts cannot be used, so that earlier accounts are in force",
+        "1 while the account files cannot be loaded, so that the previously loaded accounts stay in effect",
         outdated.into_iter().collect(),
     );
 }
 
-/// Standard metrics of a process, from `/proc`; without values on systems without it.
-fn process(page: &mut MetricsPage, boot_timestamp: i64) {
-    fn known<V>(value: Option<V>) -> Vec<(MetricLabels, V)> {
+/// Adds the standard process metrics. Those that come from `/proc` have no value on systems that
+/// lack it.
+fn add_process(page: &mut MetricsPage, boot_timestamp: i64) {
+    fn optional_row<V>(value: Option<V>) -> Vec<(MetricLabels, V)> {
         value
             .into_iter()
             .map(|v| (MetricLabels::new(), v))
             .collect()
     }
+
     page.gauge(
         "process_start_time_seconds",
-        "when the process began to serve",
+        "time at which the process began to serve, as a Unix timestamp",
         boot_timestamp as f64 / 1e3,
     );
-    let usage = std::fs::read_to_string("/proc/self/statm").ok();
-    let pages = usage
+
+    let statm = std::fs::read_to_string("/proc/self/statm").ok();
+    let pages = statm
         .as_deref()
         .and_then(|s| s.split(' ').nth(1)?.parse::<u64>().ok());
     page.gauges(
         "process_resident_memory_bytes",
         "resident memory",
-        known(pages.map(|pages| pages * rustix::param::page_size() as u64)),
+        optional_row(pages.map(|pages| pages * rustix::param::page_size() as u64)),
     );
-    // utime and stime are fields 14 and 15. They are counted from the end of the name, which may
-    // contain spaces.
+
+    // utime and stime are fields 14 and 15. Count from the end of the process name (field 2),
+    // because the name may contain spaces.
     let stat = std::fs::read_to_string("/proc/self/stat").ok();
     let ticks = stat.as_deref().and_then(|s| {
         let mut fields = s.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
@@ -307,12 +342,15 @@ fn process(page: &mut MetricsPage, boot_timestamp: i64) {
     page.counters(
         "process_cpu_seconds",
         "CPU time",
-        known(ticks.map(|ticks| ticks as f64 / rustix::param::clock_ticks_per_second() as f64)),
+        optional_row(
+            ticks.map(|ticks| ticks as f64 / rustix::param::clock_ticks_per_second() as f64),
+        ),
     );
+
     let files = std::fs::read_dir("/proc/self/fd").ok();
     page.gauges(
         "process_open_fds",
         "open files",
-        known(files.map(Iterator::count)),
+        optional_row(files.map(Iterator::count)),
     );
 }

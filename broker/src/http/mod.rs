@@ -1,5 +1,5 @@
-//! The responses of `/livez`, `/readyz`, `/startupz` and `/metrics`. [`remoting::http`] is the
-//! server; it has a thread of its own.
+//! The responses of `/livez`, `/readyz`, `/startupz` and `/metrics`. The server is
+//! [`remoting::http`], which runs on its own thread.
 
 mod lag;
 mod metrics;
@@ -14,7 +14,8 @@ use runtime::sync::Mutex;
 
 use crate::context::BrokerContext;
 
-/// The state behind the probes. It exists before the store is opened and until after it is closed.
+/// The state that the probes report. It exists from before the store is opened until after it is
+/// closed.
 #[derive(Default)]
 pub struct HealthProbeState {
     broker_context: OnceLock<Weak<BrokerContext>>,
@@ -34,14 +35,17 @@ impl HealthProbeState {
         drop(self.server.lock().take());
     }
 
-    fn services(&self) -> Option<Arc<BrokerContext>> {
+    fn context(&self) -> Option<Arc<BrokerContext>> {
         self.broker_context.get()?.upgrade()
     }
 }
 
 impl remoting::http::HealthCheck for HealthProbeState {
     fn live(&self) -> Result<(), HealthProbeFailure> {
-        match self.services().and_then(|c| c.state.store.poisoned()) {
+        match self
+            .context()
+            .and_then(|context| context.state.store.poisoned())
+        {
             // Only a restart helps, because it recovers the store from disk.
             Some(reason) => Err(HealthProbeFailure::new(format!(
                 "the store failed: {reason}"
@@ -51,7 +55,7 @@ impl remoting::http::HealthCheck for HealthProbeState {
     }
 
     fn started(&self) -> Result<(), HealthProbeFailure> {
-        match self.services() {
+        match self.context() {
             Some(context) if context.state.node.phase() != BrokerLifecyclePhase::Starting => Ok(()),
             _ => Err(HealthProbeFailure::new("the store is being opened")),
         }
@@ -59,14 +63,14 @@ impl remoting::http::HealthCheck for HealthProbeState {
 
     fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.started()?;
-        let Some(context) = self.services() else {
+        let Some(context) = self.context() else {
             return Err(HealthProbeFailure::new("stopped"));
         };
         context.ready()
     }
 
     fn metrics(&self) -> String {
-        self.services()
+        self.context()
             .map_or_else(|| "# EOF\n".to_owned(), |context| metrics::text(&context))
     }
 }

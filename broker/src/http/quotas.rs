@@ -16,11 +16,11 @@ pub(super) struct QuotaMetricSeries {
     limit: u64,
 }
 
-/// All limits: those of users, then of topics, then of groups, each by name.
+/// All limits, sorted by name within each scope: users first, then topics, then groups.
 pub(super) fn series(broker: &BrokerState) -> Vec<QuotaMetricSeries> {
-    let mut all = Vec::new();
+    let mut series = Vec::new();
     for (name, limiter) in broker.metadata.quotas() {
-        all.extend(
+        series.extend(
             limiter
                 .quota()
                 .limits()
@@ -36,57 +36,65 @@ pub(super) fn series(broker: &BrokerState) -> Vec<QuotaMetricSeries> {
                 }),
         );
     }
-    all
+    series
 }
 
-pub(super) fn add(page: &mut MetricsPage, all: &[QuotaMetricSeries]) {
-    let (rates, counts): (Vec<_>, Vec<_>) = all.iter().partition(|series| {
-        !matches!(
+pub(super) fn add(page: &mut MetricsPage, all_series: &[QuotaMetricSeries]) {
+    let (counts, rates): (Vec<_>, Vec<_>) = all_series.iter().partition(|series| {
+        matches!(
             series.kind,
             QuotaKind::Connections | QuotaKind::WaitingPolls
         )
     });
-    let limits = all.iter().map(|s| (s.labels.clone(), s.limit as f64));
+
+    let limits = all_series
+        .iter()
+        .map(|series| (series.labels.clone(), series.limit as f64));
     page.gauges(
         "rocketmq_quota_limit",
-        "limit of a user, a topic or a consumer group on this broker",
+        "configured quota of a user, a topic or a consumer group on this broker",
         limits.collect(),
     );
+
     page.counters(
         "rocketmq_quota_charged",
-        "messages or bytes that were counted against a rate",
-        rows(rates.iter().copied(), |of| &of.usage),
+        "messages or bytes that were charged to a rate limit",
+        rows(rates.iter().copied(), |counters| &counters.usage),
     );
     page.gauges(
         "rocketmq_quota_in_use",
-        "connections or waiting polls that count against a limit",
-        rows(counts, |of| &of.usage),
+        "connections or waiting polls that currently count towards a quota",
+        rows(counts, |counters| &counters.usage),
     );
+
     page.counters(
         "rocketmq_quota_delayed_requests",
-        "requests that waited for a rate",
-        rows(rates.iter().copied(), |of| &of.delayed_count),
+        "requests that were delayed by a rate limit",
+        rows(rates.iter().copied(), |counters| &counters.delayed_count),
     );
-    let delays = rows(rates, |of| &of.total_delay_us).into_iter();
+    let delays = rows(rates, |counters| &counters.total_delay_us).into_iter();
     page.counters(
         "rocketmq_quota_delay_seconds",
-        "sum of the times for which requests waited for a rate",
-        delays.map(|(of, us)| (of, us as f64 / 1e6)).collect(),
+        "total time for which rate limits have delayed requests",
+        delays
+            .map(|(labels, micros)| (labels, micros as f64 / 1e6))
+            .collect(),
     );
+
     page.counters(
         "rocketmq_quota_refused_requests",
-        "requests that were refused because of a limit",
-        rows(all, |of| &of.refused_count),
+        "requests that were rejected because of a quota",
+        rows(all_series, |counters| &counters.refused_count),
     );
 }
 
 fn rows<'a>(
-    all: impl IntoIterator<Item = &'a QuotaMetricSeries>,
+    all_series: impl IntoIterator<Item = &'a QuotaMetricSeries>,
     counter: fn(&QuotaCounters) -> &AtomicU64,
 ) -> Vec<(MetricLabels, u64)> {
     let row = |series: &QuotaMetricSeries| {
         let counter = counter(series.limiter.counters(series.kind));
         (series.labels.clone(), counter.load(Ordering::Relaxed))
     };
-    all.into_iter().map(row).collect()
+    all_series.into_iter().map(row).collect()
 }

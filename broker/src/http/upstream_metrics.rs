@@ -2,8 +2,8 @@
 //! `DefaultStoreMetricsManager`), as its Prometheus exporter prints them: with the unit at the end
 //! of the name.
 //!
-//! They are made of counters that the broker has anyway, so a send does no more work for them.
-//! docs/monitoring.md lists what differs.
+//! They are derived from counters that the broker keeps anyway, so they add no work to the send
+//! path. docs/monitoring.md lists the differences from upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,19 +26,25 @@ const CLIENT_INNER_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
 
 pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     let mut limit = MetricCardinalityLimit::new(broker);
-    broker_itself(page, broker);
-    traffic(page, broker, &mut limit);
-    connections(page, broker, &mut limit);
-    storage(page, broker);
+
+    add_broker(page, broker);
+    add_inbound_traffic(page, broker, &mut limit);
+    add_outbound_traffic(page, broker, &mut limit);
+    add_producer_connections(page, broker);
+    add_consumer_connections(page, broker, &mut limit);
+    add_storage(page, broker);
     quotas::add(page, &limit.cut("quotas", quotas::series(broker)));
-    // Each slave has the same groups, so sums over all brokers would count them twice.
+
+    // A slave has the same groups as its master, so a sum over all brokers would count them twice.
     if broker.node.is_master() || broker.acting_master.is_acting() {
-        consumers(page, broker, &mut limit);
-        delayed(page, broker, &mut limit);
+        add_backlogs(page, broker, &mut limit);
+        add_dead_letters(page, broker, &mut limit);
+        add_delayed_messages(page, broker, &mut limit);
     }
+
     page.gauges(
         "rocketmq_broker_series_left_out",
-        "series that are missing here because of metricsOtelCardinalityLimit",
+        "series that were omitted from this response because of metricsOtelCardinalityLimit",
         limit.omitted_series_counts,
     );
 }
@@ -51,14 +57,15 @@ struct MetricCardinalityLimit {
 
 impl MetricCardinalityLimit {
     fn new(broker: &BrokerState) -> Self {
-        let most = broker.node.config().metrics_otel_cardinality_limit;
+        let max_series = broker.node.config().metrics_otel_cardinality_limit;
         Self {
-            max_series: usize::try_from(most).unwrap_or(usize::MAX),
+            max_series: usize::try_from(max_series).unwrap_or(usize::MAX),
             omitted_series_counts: Vec::new(),
         }
     }
 
-    /// Keeps the first rows, so that these are the same ones each time.
+    /// Truncates `rows` to the limit, and records how many were omitted under the label `kind`. The
+    /// first rows are kept, so that each scrape has the same series.
     fn cut<T>(&mut self, kind: &str, mut rows: Vec<T>) -> Vec<T> {
         let left_out = rows.len().saturating_sub(self.max_series);
         self.omitted_series_counts
@@ -68,7 +75,7 @@ impl MetricCardinalityLimit {
     }
 }
 
-fn broker_itself(page: &mut MetricsPage, broker: &BrokerState) {
+fn add_broker(page: &mut MetricsPage, broker: &BrokerState) {
     let waiting = [
         ("send", broker.pending_send_acks.waiting()),
         ("pull", broker.pools.cold_reads.tasks()),
@@ -76,19 +83,20 @@ fn broker_itself(page: &mut MetricsPage, broker: &BrokerState) {
     ];
     page.gauges(
         "rocketmq_processor_watermark",
-        "requests that are waiting: sends for the log, pulls for the disk, administrative requests for a thread",
+        "waiting requests: send requests wait for the log, pull requests for the disk, and admin requests for a thread",
         waiting
             .map(|(name, tasks)| (vec![("processor", name.to_owned())], tasks))
             .into(),
     );
+
     page.gauge(
         "rocketmq_broker_permission",
-        "permission of the whole broker: 2 write + 4 read",
+        "permission bits of the whole broker: 2 for write, 4 for read, 6 for both",
         broker.node.config().broker_permission,
     );
     page.gauge(
         "rocketmq_topic_number",
-        "topics, with system topics",
+        "topics, including system topics",
         broker.metadata.topics.table().len(),
     );
     page.gauge(
@@ -98,35 +106,52 @@ fn broker_itself(page: &mut MetricsPage, broker: &BrokerState) {
     );
 }
 
+/// The value of the `is_system` label.
 fn is_system(broker: &BrokerState, topic: &str, group: &str) -> String {
     (broker.metadata.topics.is_system_topic(topic) || is_system_group(group)).to_string()
 }
 
-fn traffic(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
+fn add_inbound_traffic(
+    page: &mut MetricsPage,
+    broker: &BrokerState,
+    limit: &mut MetricCardinalityLimit,
+) {
     let stats = &broker.node.stats;
     let labels = |topic: &str| {
-        let known = broker.metadata.topics.get(topic);
-        let declared = known.and_then(|t| t.config.attributes.get("message.type").cloned());
-        let kind = declared.map_or_else(|| "normal".to_owned(), |kind| kind.to_lowercase());
+        let declared_type = broker
+            .metadata
+            .topics
+            .get(topic)
+            .and_then(|topic| topic.config.attributes.get("message.type").cloned());
+        let kind = declared_type.map_or_else(|| "normal".to_owned(), |kind| kind.to_lowercase());
         vec![
             ("topic", topic.to_owned()),
             ("message_type", kind),
             ("is_system", is_system(broker, topic, "")),
         ]
     };
+
     let rows = limit.cut("topics", stats.sums(TOPIC_PUT_NUMS));
     let bytes = rows
         .iter()
         .map(|(topic, _)| (labels(topic), stats.sum(TOPIC_PUT_SIZE, topic)))
         .collect();
     let messages = rows.iter().map(|(topic, n)| (labels(topic), *n)).collect();
+
     page.counters(
         "rocketmq_messages_in",
         "messages stored; message_type is the type that the topic declares",
         messages,
     );
     page.counters("rocketmq_throughput_in", "bytes of messages stored", bytes);
+}
 
+fn add_outbound_traffic(
+    page: &mut MetricsPage,
+    broker: &BrokerState,
+    limit: &mut MetricCardinalityLimit,
+) {
+    let stats = &broker.node.stats;
     let labels = |key: &str| {
         let (topic, group) = key.split_once('@').unwrap_or((key, ""));
         let is_retry = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
@@ -139,26 +164,28 @@ fn traffic(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardi
             ("is_system", is_system(broker, topic, group)),
         ]
     };
+
     let rows = limit.cut("groups of topics", stats.sums(GROUP_GET_NUMS));
     let bytes = rows
         .iter()
         .map(|(key, _)| (labels(key), stats.sum(GROUP_GET_SIZE, key)))
         .collect();
     let messages = rows.iter().map(|(key, n)| (labels(key), *n)).collect();
+
     page.counters(
         "rocketmq_messages_out",
-        "messages given to consumers",
+        "messages delivered to consumers",
         messages,
     );
     page.counters(
         "rocketmq_throughput_out",
-        "bytes of messages given to consumers",
+        "bytes of messages delivered to consumers",
         bytes,
     );
 }
 
-/// Counts clients with the same labels.
-fn count(clients: impl Iterator<Item = MetricLabels>) -> Vec<(MetricLabels, i64)> {
+/// Counts the clients that have the same labels.
+fn count_by_labels(clients: impl Iterator<Item = MetricLabels>) -> Vec<(MetricLabels, i64)> {
     let mut counts = BTreeMap::new();
     for labels in clients {
         *counts.entry(labels).or_insert(0) += 1;
@@ -166,7 +193,7 @@ fn count(clients: impl Iterator<Item = MetricLabels>) -> Vec<(MetricLabels, i64)
     counts.into_iter().collect()
 }
 
-fn client(info: &ClientChannelInfo) -> MetricLabels {
+fn client_labels(info: &ClientChannelInfo) -> MetricLabels {
     vec![
         ("language", info.language.name().to_lowercase()),
         ("version", version_name(info.version).to_lowercase()),
@@ -174,13 +201,14 @@ fn client(info: &ClientChannelInfo) -> MetricLabels {
     ]
 }
 
-fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
+fn add_producer_connections(page: &mut MetricsPage, broker: &BrokerState) {
     let producers = broker.clients.producers.all();
     page.gauges(
         "rocketmq_producer_connections",
-        "connections of producers, once for each of their groups",
-        count(producers.values().flatten().map(client)),
+        "producer connections, counted once for each producer group that uses them",
+        count_by_labels(producers.values().flatten().map(client_labels)),
     );
+
     let clients = producers
         .iter()
         .filter(|(group, _)| **group != CLIENT_INNER_PRODUCER_GROUP)
@@ -190,6 +218,13 @@ fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricC
         "clients that send to this broker, each counted once",
         BTreeSet::from_iter(clients).len(),
     );
+}
+
+fn add_consumer_connections(
+    page: &mut MetricsPage,
+    broker: &BrokerState,
+    limit: &mut MetricCardinalityLimit,
+) {
     let groups = broker.clients.consumers.all();
     let consumers = groups.iter().flat_map(|(group, members)| {
         let mode = match members.consume_type() {
@@ -198,24 +233,28 @@ fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricC
             ConsumeType::ConsumePop => "pop",
             _ => "unknown",
         };
-        let of_group = [
+        let group_labels = [
             ("consumer_group", group.clone()),
             ("consume_mode", mode.to_owned()),
             ("is_system", is_system_group(group).to_string()),
         ];
-        members
-            .members()
-            .into_iter()
-            .map(move |info| of_group.iter().cloned().chain(client(&info)).collect())
+        members.members().into_iter().map(move |info| {
+            group_labels
+                .iter()
+                .cloned()
+                .chain(client_labels(&info))
+                .collect()
+        })
     });
+
     page.gauges(
         "rocketmq_consumer_connections",
-        "connections of consumers",
-        limit.cut("consumers", count(consumers)),
+        "consumer connections",
+        limit.cut("consumers", count_by_labels(consumers)),
     );
 }
 
-fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
+fn add_backlogs(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
     let pairs = limit.cut("backlogs", lag::pairs(broker));
     let backlogs = lag::backlogs(broker, pairs);
     let rows = |value: fn(&ConsumerLag) -> Option<i64>| {
@@ -233,6 +272,7 @@ fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCar
         };
         backlogs.iter().filter_map(row).collect()
     };
+
     page.gauges(
         "rocketmq_consumer_lag_messages",
         "messages that a group has not acknowledged",
@@ -240,33 +280,43 @@ fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCar
     );
     page.gauges(
         "rocketmq_consumer_lag_latency_milliseconds",
-        "age of the first message that a group has not acknowledged; 0 without such a message",
+        "age of the oldest message that a group has not acknowledged; 0 if there is none",
         rows(|b| b.oldest_unacked_age_ms),
     );
+
     page.gauges(
         "rocketmq_consumer_committed_offset",
-        "sum of the offsets that a group has committed; its slope is the rate of consumption",
+        "sum of the offsets that a group has committed; its rate of change is the consumption rate",
         rows(|b| b.committed_offset_sum),
     );
+
     page.gauges(
         "rocketmq_consumer_ready_messages",
-        "messages that no consumer of a group has got yet",
+        "messages that have not been delivered to a group yet",
         rows(|b| Some(b.ready_message_count)),
     );
     page.gauges(
         "rocketmq_consumer_queueing_latency_milliseconds",
-        "age of the first message that no consumer of a group has got yet; 0 without such a message",
+        "age of the oldest message that has not been delivered to a group yet; 0 if there is none",
         rows(|b| b.oldest_unread_age_ms),
     );
+
     page.gauges(
         "rocketmq_consumer_inflight_messages",
-        "messages that consumers of a group have got, but not acknowledged",
+        "messages that were delivered to a group but are not acknowledged yet",
         rows(|b| Some(b.in_flight_message_count)),
     );
-    // Groups without dead letters are there with 0. Otherwise nobody would see their first one as
-    // an increase.
+}
+
+fn add_dead_letters(
+    page: &mut MetricsPage,
+    broker: &BrokerState,
+    limit: &mut MetricCardinalityLimit,
+) {
+    // Groups without dead letters are reported as 0. Otherwise their first dead letter would not
+    // show up as an increase.
     let groups = limit.cut("groups", broker.metadata.groups.names());
-    let dead = groups.into_iter().map(|group| {
+    let rows = groups.into_iter().map(|group| {
         let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
         let count = broker.node.stats.sum(TOPIC_PUT_NUMS, &topic);
         let is_system = is_system_group(&group).to_string();
@@ -277,12 +327,12 @@ fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCar
     });
     page.counters(
         "rocketmq_send_to_dlq_messages",
-        "messages that were retried too often and stored as dead letters",
-        dead.collect(),
+        "messages that ran out of retries and were moved to the dead-letter queue",
+        rows.collect(),
     );
 }
 
-fn storage(page: &mut MetricsPage, broker: &BrokerState) {
+fn add_storage(page: &mut MetricsPage, broker: &BrokerState) {
     let stats = broker.store.stats();
     let labels = || {
         vec![
@@ -291,32 +341,35 @@ fn storage(page: &mut MetricsPage, broker: &BrokerState) {
         ]
     };
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+
     for (name, help, value) in [
         (
             "rocketmq_storage_size_bytes",
-            "used bytes of the disk with the log, whoever uses them",
+            "used bytes of the disk that holds the log, including files of other programs",
             bytes(stats.disk_total_bytes - stats.disk_free_bytes.min(stats.disk_total_bytes)),
         ),
         (
             "rocketmq_storage_flush_behind_bytes",
-            "bytes written but not on disk yet",
+            "bytes written to the log but not yet flushed to disk",
             bytes(stats.unflushed_bytes),
         ),
         (
             "rocketmq_storage_dispatch_behind_bytes",
-            "bytes written but not in their queues yet",
+            "bytes written to the log but not yet dispatched to their queues",
             bytes(stats.dispatch_behind_bytes),
         ),
     ] {
         page.gauges(name, help, vec![(labels(), value)]);
     }
+
     // Without a message, or if it cannot be read, there is no age.
-    let oldest = broker
+    let oldest_store_time_ms = broker
         .store
         .earliest_message_time()
         .ok()
-        .filter(|at| *at > 0);
-    let age = oldest.map(|at| (labels(), (broker.node.clock.now_ms() - at).max(0)));
+        .filter(|time_ms| *time_ms > 0);
+    let age = oldest_store_time_ms
+        .map(|time_ms| (labels(), (broker.node.clock.now_ms() - time_ms).max(0)));
     page.gauges(
         "rocketmq_storage_message_reserve_time_milliseconds",
         "age of the oldest message",
@@ -324,64 +377,67 @@ fn storage(page: &mut MetricsPage, broker: &BrokerState) {
     );
 }
 
-/// Messages that wait for a delay level or for a time of their own.
-fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
-    let (timer_seconds, unread) = broker.timers.delivery_lag();
+/// Adds the metrics of timer messages and of messages with a delay level.
+fn add_delayed_messages(
+    page: &mut MetricsPage,
+    broker: &BrokerState,
+    limit: &mut MetricCardinalityLimit,
+) {
+    let (timer_lag_seconds, unindexed_count) = broker.timers.delivery_lag();
     page.gauge(
         "rocketmq_timer_enqueue_lag",
-        "messages with a time of their own that are not in the index yet",
-        unread,
+        "timer messages that are not indexed yet",
+        unindexed_count,
     );
     page.gauge(
         "rocketmq_timer_dequeue_latency_milliseconds",
-        "how late the first waiting message with a time of its own is",
-        timer_seconds * 1000,
+        "how long the earliest waiting timer message is overdue",
+        timer_lag_seconds * 1000,
     );
+
     let table = broker.metadata.topics.table();
-    let waiting = broker
+    let timer_rows = broker
         .timers
-        .waiting(table.iter().map(|topic| topic.name()));
-    let waiting = waiting
+        .waiting(table.iter().map(|topic| topic.name()))
         .unwrap_or_default()
         .into_iter()
         .map(|(topic, count)| (vec![("topic", topic.to_owned())], count));
     page.gauges(
         "rocketmq_timing_messages",
-        "messages that wait for a time of their own",
-        limit.cut("topics with timers", waiting.collect()),
+        "timer messages that are waiting for their delivery time",
+        limit.cut("topics with timers", timer_rows.collect()),
     );
 
+    // The largest lag of the timers and of all delay levels; `None` after a failed read.
+    let mut max_lag_seconds = Some(timer_lag_seconds);
+    let mut level_rows = Vec::new();
     let now = broker.node.clock.now_ms();
-    // `None` after a failed read.
-    let mut latest = Some(timer_seconds);
-    let mut levels = Vec::new();
-    for waiting in broker.schedule.waiting() {
-        let level = waiting.level;
-        let queue_id = queue_of_level(waiting.level);
-        levels.push((vec![("level", level.to_string())], waiting.message_count));
-        let stored =
-            broker
-                .store
-                .store_time_at(SCHEDULE_TOPIC, queue_id, waiting.next_queue_offset);
-        match stored {
-            Ok(Some(stored)) => {
-                let due = stored + broker.schedule.levels().delay_ms(level);
-                latest = latest.map(|latest| latest.max((now - due) / 1000));
+    for backlog in broker.schedule.waiting() {
+        let level = backlog.level;
+        level_rows.push((vec![("level", level.to_string())], backlog.message_count));
+
+        let queue_id = queue_of_level(level);
+        let offset = backlog.next_queue_offset;
+        match broker.store.store_time_at(SCHEDULE_TOPIC, queue_id, offset) {
+            Ok(Some(store_time_ms)) => {
+                let due_ms = store_time_ms + broker.schedule.levels().delay_ms(level);
+                max_lag_seconds = max_lag_seconds.map(|lag| lag.max((now - due_ms) / 1000));
             }
             Ok(None) => {}
-            Err(_) => latest = None,
+            Err(_) => max_lag_seconds = None,
         }
     }
+
     page.gauges(
         "rocketmq_broker_delayed_messages",
-        "messages that wait for a delay level",
-        levels,
+        "messages that are waiting for the delay of their delay level to pass",
+        level_rows,
     );
-    if let Some(latest) = latest {
+    if let Some(lag_seconds) = max_lag_seconds {
         page.gauge(
             "rocketmq_broker_delivery_late_seconds",
-            "how late the delivery of delayed messages is",
-            latest,
+            "how far the delivery of delayed and timer messages is behind schedule",
+            lag_seconds,
         );
     }
 }

@@ -1,10 +1,11 @@
-//! What Apache's broker (5.x) has left of popped messages, when ours takes over its store.
+//! Redelivers the popped messages that Apache's broker (5.x) has left unacknowledged in a store
+//! that our broker takes over.
 //!
 //! Apache's broker appends a *checkpoint* for each batch that a consumer has popped, and a record
-//! for each acknowledgement. They wait as timer messages, and come into a topic of their own when
-//! the time of the batch is over. A master of ours then copies the messages that were not
-//! acknowledged to the group's retry topic, as upstream's `PopReviveService` does. The progress is
-//! stored in the same form, so Apache's broker can continue here.
+//! for each acknowledgement. Both wait as timer messages, and enter the revive topic when the
+//! batch's invisible time expires. Our master then copies the unacknowledged messages to the
+//! group's retry topic, as upstream's `PopReviveService` does. The progress is stored in upstream's
+//! format, so Apache's broker can resume from it.
 //!
 //! Our broker itself writes no checkpoints, see [`broker_core::pop`].
 
@@ -17,6 +18,7 @@ use broker_core::metadata::topic::REVIVE_TOPIC_PREFIX;
 use broker_core::pop::PopSourceTopicKind;
 use broker_core::pop::queue::MAX_BATCH;
 use broker_core::service::ServiceWakeupSignal;
+use protocol::body::SubscriptionGroupConfig;
 use protocol::json;
 use protocol::message::{MessageRecordView, property};
 use serde::Deserialize;
@@ -26,21 +28,22 @@ use super::leases::record_at;
 use super::retries::redelivery_target;
 use crate::append::inner::append_inner;
 
-/// This group's offset is the last record that is done, not the next one.
+/// The consumer group that tracks the progress in the revive topic. Its offset is that of the last
+/// processed record, not of the next one.
 const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
-/// Acknowledgements come into the topic at most this long after the end of their batch's time, in
-/// ms. Timers have a precision of a second.
-const SLACK: i64 = 5_000;
-/// With more timer messages that were not looked at, the broker has just started.
-const MAX_UNREAD: i64 = 1_000;
+/// Acknowledgements enter the revive topic at most this long after their batch has expired, in ms.
+/// Timers have a precision of one second.
+const ACK_GRACE_MS: i64 = 5_000;
+/// This many unindexed timer messages indicate that the broker has just started.
+const MAX_UNINDEXED_TIMERS: i64 = 1_000;
 /// Number of records that are read together.
-const UNITS: usize = 1_024;
-/// Limit for the wait until copies are on disk.
+const RECORDS_PER_READ: usize = 1_024;
+/// The timeout of one wait for copies to be flushed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two attempts while the store is busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// A batch that was popped. Upstream's records have these fields (`PopCheckPoint`, `AckMsg`).
+/// Identifies a popped batch. Upstream's records have these fields (`PopCheckPoint`, `AckMsg`).
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Hash)]
 struct PopCheckpointKey {
     #[serde(rename = "t")]
@@ -55,6 +58,16 @@ struct PopCheckpointKey {
     pop_time: i64,
 }
 
+impl PopCheckpointKey {
+    /// The topic that the consumer subscribes to, even if the batch came from a retry topic.
+    fn original_topic(&self) -> &str {
+        [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
+            .iter()
+            .find_map(|source| source.original(&self.group, &self.topic))
+            .unwrap_or(&self.topic)
+    }
+}
+
 #[derive(Debug, Deserialize)]
 struct PopCheckpoint {
     #[serde(flatten)]
@@ -66,8 +79,8 @@ struct PopCheckpoint {
     acked_bits: i32,
     #[serde(rename = "n", default)]
     count: u8,
-    /// The distances of the messages from the first one. Without them, the messages follow each
-    /// other.
+    /// The offset of each message relative to the first one. If this is empty, the messages are
+    /// consecutive.
     #[serde(rename = "d", default)]
     offset_diffs: Vec<i64>,
 }
@@ -78,22 +91,22 @@ struct PopAckRecord {
     key: PopCheckpointKey,
     #[serde(rename = "ao", default)]
     offset: i64,
-    /// Set if there are several.
+    /// The acknowledged offsets, if this is a batch acknowledgement.
     #[serde(rename = "aol", default)]
     offsets: Vec<i64>,
 }
 
 impl PopCheckpoint {
-    /// When the time of the batch is over.
+    /// When the invisible time of the batch expires, in ms since 1970.
     fn end(&self) -> i64 {
         self.key.pop_time.saturating_add(self.invisible_ms)
     }
 
-    /// The messages that were not acknowledged before the checkpoint was written.
+    /// The offsets of the messages that were unacknowledged when the checkpoint was written.
     fn messages(&self) -> impl Iterator<Item = i64> {
         let count = usize::from(self.count).max(self.offset_diffs.len());
         (0..count.min(MAX_BATCH))
-            .filter(|bit| self.acked_bits & 1 << bit == 0)
+            .filter(|bit| self.acked_bits & (1 << bit) == 0)
             .map(|bit| {
                 let distance = self.offset_diffs.get(bit).copied().unwrap_or(bit as i64);
                 self.key.start_offset.saturating_add(distance)
@@ -101,18 +114,18 @@ impl PopCheckpoint {
     }
 }
 
-/// Checkpoints whose acknowledgements may still come.
+/// Checkpoints whose acknowledgements may still arrive.
 #[derive(Debug, Default)]
 struct UnackedPopCheckpoints {
-    /// By their offset.
+    /// The checkpoints by their offset in the revive topic.
     by_revive_offset: BTreeMap<i64, PopCheckpoint>,
     acked_offsets: HashMap<PopCheckpointKey, Vec<i64>>,
-    /// The latest end of a batch. Records come in the order of these times.
+    /// The latest expiry of a batch so far. Records arrive in the order of their expiry.
     latest_revive_time_ms: i64,
 }
 
 impl UnackedPopCheckpoints {
-    /// Adds a record. Returns false if it cannot be read.
+    /// Adds the record at this offset of the revive topic. Returns false if it cannot be parsed.
     fn add(&mut self, offset: i64, tag: &[u8], body: &[u8]) -> bool {
         match tag {
             b"ck" => {
@@ -141,54 +154,63 @@ impl UnackedPopCheckpoints {
         true
     }
 
-    /// Removes the batches whose time was over before `time`. Returns them with their messages that
-    /// were not acknowledged.
+    /// Removes the batches that expired before `time`. Returns each with the offsets of its
+    /// unacknowledged messages.
     fn take_ended(&mut self, time: i64) -> Vec<(PopCheckpointKey, Vec<i64>)> {
-        let ended = self
+        let expired = self
             .by_revive_offset
-            .extract_if(.., |_, one| one.end() < time);
-        let ended: Vec<PopCheckpoint> = ended.map(|(_, checkpoint)| checkpoint).collect();
-        ended
-            .into_iter()
-            .map(|checkpoint| {
-                let done = self
-                    .acked_offsets
-                    .remove(&checkpoint.key)
-                    .unwrap_or_default();
-                let messages = checkpoint
-                    .messages()
-                    .filter(|at| !done.contains(at))
-                    .collect();
-                (checkpoint.key, messages)
-            })
-            .collect()
+            .extract_if(.., |_, checkpoint| checkpoint.end() < time);
+
+        let mut batches = Vec::new();
+        for (_, checkpoint) in expired {
+            let acked = self
+                .acked_offsets
+                .remove(&checkpoint.key)
+                .unwrap_or_default();
+            let unacked = checkpoint
+                .messages()
+                .filter(|offset| !acked.contains(offset))
+                .collect();
+            batches.push((checkpoint.key, unacked));
+        }
+        batches
     }
 }
 
-/// Copies messages back whose time is over. Does nothing if Apache's broker never had this store.
+/// Redelivers the unacknowledged messages of all expired checkpoints. Does nothing if Apache's
+/// broker never used this store.
 pub(super) fn finish(broker: &Arc<BrokerState>, signal: &ServiceWakeupSignal) {
     let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     let name = format!("{REVIVE_TOPIC_PREFIX}{cluster}");
     let Some(topic) = broker.metadata.topics.get(&name) else {
         return;
     };
+
+    // While the timers lag, acknowledgements may still be missing, so the clock cannot be used to
+    // expire checkpoints. A few unindexed timer messages are just new arrivals, not lag.
     let now = broker.node.clock.now_ms();
-    // While timers are late, acknowledgements may be missing. Timer messages that arrive at this
-    // moment are none.
-    let (late, unread) = broker.timers.delivery_lag();
-    let is_open = broker.timers.undelivered().is_some();
-    let is_complete = is_open && late == 0 && unread < MAX_UNREAD;
-    let until = if is_complete { now - SLACK } else { i64::MIN };
+    let (lag_seconds, unindexed_count) = broker.timers.delivery_lag();
+    let is_index_open = broker.timers.undelivered().is_some();
+    let are_timers_current =
+        is_index_open && lag_seconds == 0 && unindexed_count < MAX_UNINDEXED_TIMERS;
+    let until = if are_timers_current {
+        now - ACK_GRACE_MS
+    } else {
+        i64::MIN
+    };
+
     for queue_id in 0..topic.config.read_queue_nums {
         if signal.is_stopped() {
             return;
         }
         if let Err(error) = finish_queue(broker, &name, queue_id, until, signal) {
-            tracing::warn!(%error, "messages that were popped from another broker are handed out later");
+            tracing::warn!(%error, "cannot yet redeliver messages that were popped from another broker; will try again");
         }
     }
 }
 
+/// Processes one queue of the revive topic. Once the queue is read to its end, all acknowledgements
+/// are assumed to have arrived for batches that expired before `until`.
 fn finish_queue(
     broker: &Arc<BrokerState>,
     topic: &str,
@@ -199,26 +221,30 @@ fn finish_queue(
     let store = &broker.store;
     let offsets = &broker.metadata.offsets;
     let (min, max) = store.offset_range(topic, queue_id)?;
-    let done = offsets.query(GROUP, topic, queue_id);
-    let mut next = done.map_or(0, |done| done + 1).max(min);
+    let last_processed = offsets.query(GROUP, topic, queue_id);
+    let mut next = last_processed.map_or(0, |offset| offset + 1).max(min);
     let mut committed = next;
-    let mut open = UnackedPopCheckpoints::default();
+
+    let mut pending = UnackedPopCheckpoints::default();
     while next < max && !signal.is_stopped() {
-        let units = store.query_consume_queue(topic, queue_id, next, UNITS)?;
+        let units = store.query_consume_queue(topic, queue_id, next, RECORDS_PER_READ)?;
         if units.is_empty() {
             break;
         }
+
         for (offset, (position, ..)) in (next..).zip(&units) {
-            let bytes =
-                u64::try_from(*position).map_or(Ok(None), |at| store.record_at_known(at))?;
-            let record = bytes.as_deref().map(MessageRecordView::parse);
-            let is_read = record.is_some_and(|record| {
-                record.is_ok_and(|record| {
-                    let tag = record.property(property::TAGS).unwrap_or_default();
-                    open.add(offset, tag, record.body)
-                })
+            let bytes = match u64::try_from(*position) {
+                Ok(phy_offset) => store.record_at_known(phy_offset)?,
+                Err(_) => None,
+            };
+            let record = bytes
+                .as_deref()
+                .and_then(|bytes| MessageRecordView::parse(bytes).ok());
+            let is_readable = record.is_some_and(|record| {
+                let tag = record.property(property::TAGS).unwrap_or_default();
+                pending.add(offset, tag, record.body)
             });
-            if !is_read {
+            if !is_readable {
                 tracing::warn!(
                     topic,
                     queue_id,
@@ -228,141 +254,159 @@ fn finish_queue(
             }
         }
         next += i64::try_from(units.len()).unwrap_or(i64::MAX);
-        let time = if next < max {
-            open.latest_revive_time_ms - SLACK
+
+        // Records arrive in expiry order, so a batch well before the latest one has all its
+        // acknowledgements.
+        let settled_until = pending.latest_revive_time_ms - ACK_GRACE_MS;
+        let cutoff = if next < max {
+            settled_until
         } else {
-            until.max(open.latest_revive_time_ms - SLACK)
+            until.max(settled_until)
         };
-        copy_back(broker, &open.take_ended(time), signal)?;
-        let first = open.by_revive_offset.keys().next();
-        let all_before = first.copied().unwrap_or(next);
-        if all_before > committed {
-            offsets.commit(GROUP, topic, queue_id, all_before - 1);
-            committed = all_before;
+        copy_back(broker, &pending.take_ended(cutoff), signal)?;
+
+        // Commit only up to the first checkpoint that is still pending.
+        let first_pending = pending.by_revive_offset.keys().next();
+        let resume_offset = first_pending.copied().unwrap_or(next);
+        if resume_offset > committed {
+            offsets.commit(GROUP, topic, queue_id, resume_offset - 1);
+            committed = resume_offset;
         }
     }
     Ok(())
 }
 
-/// Returns when the copies are on disk. After an error, all of them are copied again later, so it
-/// waits while the store is only busy, and leaves out what can never be stored.
+/// Copies the unacknowledged messages of expired batches to their retry topics, and waits until the
+/// copies are flushed.
+///
+/// After an error all messages are copied again later, which creates duplicates. This function
+/// therefore waits while the store is merely busy, and skips messages that can never be stored.
 fn copy_back(
     broker: &Arc<BrokerState>,
-    ended: &[(PopCheckpointKey, Vec<i64>)],
+    expired: &[(PopCheckpointKey, Vec<i64>)],
     signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
     let epoch = broker.pending_send_acks.epoch();
+
     // Fail before the first append, or every attempt would copy the readable messages again. The
     // records are not kept, because together they may not fit into memory.
-    for (key, open) in ended {
+    for (key, offsets) in expired {
         if broker.metadata.groups.find(&key.group).is_some() {
-            for offset in open {
+            for offset in offsets {
                 record_at(broker, &key.topic, key.queue_id, *offset)?;
             }
         }
     }
-    let mut end = 0;
+
+    let mut log_end = 0;
     let mut messages = 0;
-    for (key, open) in ended {
+    for (key, offsets) in expired {
         // Without the group, nobody will ever read the copy.
         let Some(settings) = broker.metadata.groups.find(&key.group) else {
             continue;
         };
-        let original = [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
-            .iter()
-            .find_map(|source| source.original(&key.group, &key.topic))
-            .unwrap_or(&key.topic);
-        for offset in open {
-            let Some(bytes) = record_at(broker, &key.topic, key.queue_id, *offset)? else {
-                tracing::warn!(
-                    group = key.group,
-                    topic = key.topic,
-                    queue_id = key.queue_id,
-                    offset,
-                    "a message that was not acknowledged is no longer in the log"
-                );
-                continue;
-            };
-            let Ok(record) = MessageRecordView::parse(&bytes) else {
-                continue;
-            };
-            let copy = || {
-                let from = (original, key.queue_id);
-                let target = redelivery_target(broker, &settings, from, &record, key.pop_time)?;
-                append_inner(broker, &[target.copy_of(&record)])
-            };
-            let copied = loop {
-                match copy() {
-                    Err(PutError::Busy(_)) if !signal.is_stopped() => {
-                        broker.store.drive();
-                        let written = broker.store.written_offset();
-                        broker.store.wait_flushed(written, FLUSH_TIMEOUT);
-                        signal.sleep(BUSY_PAUSE);
-                    }
-                    copied => break copied,
-                }
-            };
-            match copied {
-                Ok(copied) => {
-                    end = copied.end_phy_offset;
-                    messages += 1;
-                }
-                Err(
-                    error @ (PutError::MessageTooLarge { .. }
-                    | PutError::TopicTooLong(_)
-                    | PutError::PropertiesTooLong(_)),
-                ) => tracing::error!(
-                    group = key.group,
-                    topic = key.topic,
-                    queue_id = key.queue_id,
-                    offset,
-                    %error,
-                    "a message that was not acknowledged cannot be handed out again"
-                ),
-                Err(error) => return Err(error),
+        for offset in offsets {
+            if let Some(copy_end) = copy_message(broker, &settings, key, *offset, signal)? {
+                log_end = copy_end;
+                messages += 1;
             }
         }
     }
     if messages == 0 {
         return Ok(());
     }
-    while !(broker.wait_written(end, epoch) && broker.store.wait_flushed(end, FLUSH_TIMEOUT)) {
+
+    while !(broker.wait_written(log_end, epoch)
+        && broker.store.wait_flushed(log_end, FLUSH_TIMEOUT))
+    {
         let is_lost =
             broker.pending_send_acks.epoch() != epoch || broker.store.poisoned().is_some();
         if is_lost || signal.is_stopped() {
             return Err(PutError::Busy("the log was not flushed"));
         }
     }
+
     tracing::info!(
         messages,
         "messages that were popped from Apache's broker and not acknowledged are handed out again"
     );
-    for (key, _) in ended {
-        for source in [
-            PopSourceTopicKind::Retry,
-            PopSourceTopicKind::RetryV2,
-            PopSourceTopicKind::Topic,
-        ] {
-            if let Some(topic) = source.original(&key.group, &key.topic) {
-                broker.suspended_polls.wake_pop(topic, &key.group);
-                break;
-            }
-        }
+    for (key, _) in expired {
+        broker
+            .suspended_polls
+            .wake_pop(key.original_topic(), &key.group);
     }
     Ok(())
+}
+
+/// Appends a copy of one message for redelivery. Returns the log position after the copy, or `None`
+/// if the message is gone or can never be stored.
+fn copy_message(
+    broker: &Arc<BrokerState>,
+    settings: &SubscriptionGroupConfig,
+    key: &PopCheckpointKey,
+    offset: i64,
+    signal: &ServiceWakeupSignal,
+) -> Result<Option<u64>, PutError> {
+    let Some(bytes) = record_at(broker, &key.topic, key.queue_id, offset)? else {
+        tracing::warn!(
+            group = key.group,
+            topic = key.topic,
+            queue_id = key.queue_id,
+            offset,
+            "a message that was not acknowledged is no longer in the log"
+        );
+        return Ok(None);
+    };
+    let Ok(record) = MessageRecordView::parse(&bytes) else {
+        return Ok(None);
+    };
+
+    let append_copy = || {
+        let source = (key.original_topic(), key.queue_id);
+        let target = redelivery_target(broker, settings, source, &record, key.pop_time)?;
+        append_inner(broker, &[target.copy_of(&record)])
+    };
+
+    loop {
+        match append_copy() {
+            Ok(appended) => return Ok(Some(appended.end_phy_offset)),
+            Err(PutError::Busy(_)) if !signal.is_stopped() => {
+                broker.store.drive();
+                let written = broker.store.written_offset();
+                broker.store.wait_flushed(written, FLUSH_TIMEOUT);
+                signal.sleep(BUSY_PAUSE);
+            }
+            Err(
+                error @ (PutError::MessageTooLarge { .. }
+                | PutError::TopicTooLong(_)
+                | PutError::PropertiesTooLong(_)),
+            ) => {
+                tracing::error!(
+                    group = key.group,
+                    topic = key.topic,
+                    queue_id = key.queue_id,
+                    offset,
+                    %error,
+                    "a message that was not acknowledged cannot be handed out again"
+                );
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 /// Reads each line as a record: its tag, a space and its body.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(lines: &[u8]) {
-    let mut open = UnackedPopCheckpoints::default();
+    let mut pending = UnackedPopCheckpoints::default();
     for (offset, line) in (0..).zip(lines.split(|byte| *byte == b'\n')) {
         let mut parts = line.splitn(2, |byte| *byte == b' ');
         let tag = parts.next().unwrap_or_default();
-        open.add(offset, tag, parts.next().unwrap_or_default());
+        pending.add(offset, tag, parts.next().unwrap_or_default());
     }
-    for time in [open.latest_revive_time_ms - SLACK, i64::MAX] {
-        for (_, messages) in open.take_ended(time) {
+    for time in [pending.latest_revive_time_ms - ACK_GRACE_MS, i64::MAX] {
+        for (_, messages) in pending.take_ended(time) {
             assert!(messages.len() <= MAX_BATCH);
         }
     }

@@ -1,4 +1,4 @@
-//! What is authorized when a consumer pops messages or changes their leases.
+//! The request that access control checks when a consumer pops messages or changes their leases.
 
 use std::borrow::Cow;
 

@@ -1,8 +1,8 @@
 //! Acknowledges popped messages and changes how long they are on lease (upstream
 //! `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`).
 //!
-//! A change counts in memory at once. The caller collects the changes of several requests and
-//! stores them in one record before it answers.
+//! A change takes effect in memory at once. The caller collects the changes of several requests,
+//! and stores them in one record before it responds.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -48,7 +48,8 @@ impl From<&ReceiptHandle> for PoppedMessageId {
     }
 }
 
-/// The same with its group and topic, for the broker's own changes.
+/// A [`PoppedMessageId`] together with its group and topic, for lease changes that the broker makes
+/// itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PoppedMessageRef<'a> {
     pub(super) group: &'a str,
@@ -60,8 +61,9 @@ pub(super) struct PoppedMessageRef<'a> {
     pub(super) offset: i64,
 }
 
-/// The topic under which the table has the lease on a message, and the message's id there.
-/// Consumers of lite topics are not told where a batch starts.
+/// Returns the topic under which the lease table keeps a message's lease, and the message's id
+/// there. The batch of a lite topic's message has to be looked up, because its consumer is not told
+/// where the batch starts.
 fn locate<'a>(
     broker: &BrokerState,
     request: &'a ConsumeAuthorizationRequest<'_>,
@@ -71,6 +73,7 @@ fn locate<'a>(
     let Some(name) = lite_topic else {
         return (Cow::Borrowed(&request.topic), message);
     };
+
     let queue = lite::queue_name(&request.topic, name);
     message.queue = PopTopicKindAndQueueId::LITE;
     if let Some(topic_leases) = broker.pop_leases.find(&request.group, &queue)
@@ -87,12 +90,13 @@ fn locate<'a>(
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InvisibleTimeChange {
     pub(crate) duration_ms: i64,
-    /// Its next delivery counts as the same attempt.
+    /// Whether the next delivery is treated as the same attempt.
     pub(crate) keeps_reconsume_times: bool,
 }
 
 impl InvisibleTimeChange {
-    /// The attempt has failed if the message is not acknowledged within this time.
+    /// A change after which the attempt is counted as failed, unless the message is acknowledged
+    /// within `ms` milliseconds.
     pub(super) fn counted(ms: i64) -> Self {
         Self {
             duration_ms: ms,
@@ -101,41 +105,53 @@ impl InvisibleTimeChange {
     }
 }
 
-/// What an acknowledgement has found.
+/// The outcome of acknowledging one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PopAckOutcome {
     /// The message was on lease with this handle.
     Released,
-    /// Its lease had ended before, and nobody has it.
+    /// The message's lease had already ended, and no consumer holds it.
     EndedBefore,
-    /// The handle is void: another consumer may have the message.
+    /// The handle is stale: another consumer may hold the message.
     NotHeld,
 }
 
-/// Ends the leases of messages that were consumed. `outcome` is called for each, in order.
+/// Ends the leases of consumed messages. Calls `on_outcome` for each message, in order.
 pub(crate) fn acknowledge_all(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     lite_topic: Option<&str>,
     messages: &[PoppedMessageId],
-    writer: &mut PopLeaseRecordEncoder,
-    mut outcome: impl FnMut(PopAckOutcome),
+    encoder: &mut PopLeaseRecordEncoder,
+    mut on_outcome: impl FnMut(PopAckOutcome),
 ) {
     let group = &*request.group;
     if lite_topic.is_none() {
-        return release(broker, (group, &request.topic), messages, writer, outcome);
+        return release(
+            broker,
+            (group, &request.topic),
+            messages,
+            encoder,
+            on_outcome,
+        );
     }
     for message in messages {
         let (queue, message) = locate(broker, request, lite_topic, *message);
-        release(broker, (group, &queue), &[message], writer, &mut outcome);
+        release(
+            broker,
+            (group, &queue),
+            &[message],
+            encoder,
+            &mut on_outcome,
+        );
     }
 }
 
-/// The same for a message that the broker has moved to another topic.
+/// Ends the lease of a message that the broker has moved to another topic.
 pub(super) fn acknowledge(
     broker: &BrokerState,
     claim: &PoppedMessageRef<'_>,
-    writer: &mut PopLeaseRecordEncoder,
+    encoder: &mut PopLeaseRecordEncoder,
 ) {
     let message = PoppedMessageId {
         queue: claim.queue,
@@ -146,23 +162,27 @@ pub(super) fn acknowledge(
         broker,
         (claim.group, claim.topic),
         &[message],
-        writer,
+        encoder,
         |_| {},
     );
 }
 
-/// Neighbours from one batch are one change in the log, and one commit.
+/// Ends the leases of messages of one group and topic. Adjacent messages of the same batch share
+/// one change in the log and one offset commit.
 fn release(
     broker: &BrokerState,
     (group, topic): (&str, &str),
     messages: &[PoppedMessageId],
-    writer: &mut PopLeaseRecordEncoder,
-    mut outcome: impl FnMut(PopAckOutcome),
+    encoder: &mut PopLeaseRecordEncoder,
+    mut on_outcome: impl FnMut(PopAckOutcome),
 ) {
     let topic_leases = broker.pop_leases.find(group, topic);
-    let mut lease_queues = topic_leases.as_ref().and_then(|found| found.lock());
+    let mut lease_queues = topic_leases
+        .as_ref()
+        .and_then(|topic_leases| topic_leases.lock());
     let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
     let mut frees_queue = false;
+
     for run in messages.chunk_by(|a, b| (a.queue, a.batch) == (b.queue, b.batch)) {
         let PoppedMessageId { queue, batch, .. } = run[0];
         let Some(leases) = lease_queues
@@ -171,44 +191,53 @@ fn release(
         else {
             // A lite topic has no entry after its last acknowledgement.
             let offsets = &broker.metadata.offsets;
-            let committed = is_lite.then(|| offsets.query(group, topic, 0)).flatten();
+            let committed = if is_lite {
+                offsets.query(group, topic, 0)
+            } else {
+                None
+            };
             for message in run {
-                outcome(match committed {
+                on_outcome(match committed {
                     Some(committed) if message.offset < committed => PopAckOutcome::EndedBefore,
                     _ => PopAckOutcome::NotHeld,
                 });
             }
             continue;
         };
-        let mut released = 0;
+
+        let mut released_bits = 0;
         for message in run {
-            outcome(match leases.release(batch, message.offset) {
+            on_outcome(match leases.release(batch, message.offset) {
                 Some(PopLeaseChange::Released { messages, .. }) => {
-                    released |= messages;
+                    released_bits |= messages;
                     PopAckOutcome::Released
                 }
                 _ if leases.has_ended(message.offset) => PopAckOutcome::EndedBefore,
                 _ => PopAckOutcome::NotHeld,
             });
         }
-        if released != 0 {
-            let change = PopLeaseChange::Released {
-                id: batch,
-                messages: released,
-            };
-            let was_ordered = leases.is_ordered();
-            leases.apply(&change);
-            writer.push(group, topic, queue, &change);
-            commit(broker, group, topic, queue, leases);
-            let is_drained = is_lite
-                && leases.batches() == 0
-                && leases.next_pop_offset() >= broker.store.max_offset(topic, 0);
-            frees_queue |=
-                was_ordered && !is_drained && !leases.is_taken(broker.node.clock.now_ms());
+        if released_bits == 0 {
+            continue;
         }
+
+        let change = PopLeaseChange::Released {
+            id: batch,
+            messages: released_bits,
+        };
+        let was_ordered = leases.is_ordered();
+        leases.apply(&change);
+        encoder.push(group, topic, queue, &change);
+        commit(broker, group, topic, queue, leases);
+
+        // An ordered queue can now serve the next consumer, unless it is a drained lite topic.
+        let is_drained = is_lite
+            && leases.batches() == 0
+            && leases.next_pop_offset() >= broker.store.max_offset(topic, 0);
+        frees_queue |= was_ordered && !is_drained && !leases.is_taken(broker.node.clock.now_ms());
     }
+
     drop(lease_queues);
-    if let Some(topic_leases) = topic_leases.as_ref().filter(|_| is_lite) {
+    if is_lite && let Some(topic_leases) = &topic_leases {
         broker.pop_leases.remove_if_idle(topic_leases);
     }
     if frees_queue {
@@ -216,14 +245,14 @@ fn release(
     }
 }
 
-/// [`extend`] for a consumer.
+/// Changes the invisible time of a message at a consumer's request; see [`extend`].
 pub(crate) fn change_invisible_time(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
     lite_topic: Option<&str>,
     message: PoppedMessageId,
     time: InvisibleTimeChange,
-    writer: &mut PopLeaseRecordEncoder,
+    encoder: &mut PopLeaseRecordEncoder,
 ) -> Option<PopBatchId> {
     let (topic, message) = locate(broker, request, lite_topic, message);
     let claim = PoppedMessageRef {
@@ -233,34 +262,36 @@ pub(crate) fn change_invisible_time(
         batch: message.batch,
         offset: message.offset,
     };
-    extend(broker, &claim, time, writer)
+    extend(broker, &claim, time, encoder)
 }
 
-/// Puts a message on lease for this time from now on. Returns its new batch, or `None` if it is not
-/// on lease with this handle.
+/// Makes a message's lease expire after `time`, counted from now. Returns the message's new batch,
+/// or `None` if it is not on lease with this handle.
 pub(super) fn extend(
     broker: &BrokerState,
     claim: &PoppedMessageRef<'_>,
     time: InvisibleTimeChange,
-    writer: &mut PopLeaseRecordEncoder,
+    encoder: &mut PopLeaseRecordEncoder,
 ) -> Option<PopBatchId> {
     let topic_leases = broker.pop_leases.find(claim.group, claim.topic)?;
     let mut lease_queues = topic_leases.lock()?;
     let leases = lease_queues.queues.get_mut(&claim.queue)?;
+
     let now = broker.node.clock.now_ms();
     let until = now.saturating_add(time.duration_ms.max(0));
-    let (id, changes) = if time.keeps_reconsume_times {
+    let (new_batch, changes) = if time.keeps_reconsume_times {
         leases.suspend(claim.batch, claim.offset, (now, until))?
     } else {
         leases.extend(claim.batch, claim.offset, (now, until))?
     };
+
     for change in &changes {
         leases.apply(change);
-        writer.push(claim.group, claim.topic, claim.queue, change);
+        encoder.push(claim.group, claim.topic, claim.queue, change);
     }
     drop(lease_queues);
     broker.pop_leases.schedule_expiry(until);
-    Some(id)
+    Some(new_batch)
 }
 
 /// The position in the log of a message that is on lease with this handle. May read from disk.
@@ -270,27 +301,30 @@ pub(crate) fn position_if_held(
     lite_topic: Option<&str>,
     message: PoppedMessageId,
 ) -> Result<Option<i64>, ReadError> {
-    let (
-        topic,
-        PoppedMessageId {
-            queue,
-            batch,
-            offset,
-        },
-    ) = locate(broker, request, lite_topic, message);
+    let (topic, message) = locate(broker, request, lite_topic, message);
+    let PoppedMessageId {
+        queue,
+        batch,
+        offset,
+    } = message;
+
+    // `release` only computes the change, so it can be used to test the handle.
     let topic_leases = broker.pop_leases.find(&request.group, &topic);
-    let held =
-        topic_leases.and_then(|leases| leases.lock()?.queues.get(&queue)?.release(batch, offset));
-    if held.is_none() {
+    let is_held = topic_leases
+        .and_then(|leases| leases.lock()?.queues.get(&queue)?.release(batch, offset))
+        .is_some();
+    if !is_held {
         return Ok(None);
     }
-    let stored = queue.topic_kind.topic(&request.group, &topic);
-    let bytes = record_at(broker, &stored, queue.id, offset)?;
+
+    let stored_topic = queue.topic_kind.topic(&request.group, &topic);
+    let bytes = record_at(broker, &stored_topic, queue.id, offset)?;
     Ok(bytes.and_then(|bytes| Some(MessageRecordView::parse(&bytes).ok()?.physical_offset)))
 }
 
-/// Puts what is left of a batch on lease for this time from now on. Its handles stay valid.
-/// `holder` is set if further renewals follow. Returns false if nothing is left.
+/// Renews the leases of a batch's unacknowledged messages for `invisible_ms` from now. Their
+/// handles stay valid. `holder` is set if further renewals will follow. Returns false if no message
+/// of the batch is still on lease.
 pub(crate) fn renew(
     broker: &BrokerState,
     group: &str,
@@ -298,7 +332,7 @@ pub(crate) fn renew(
     (queue, batch): (PopTopicKindAndQueueId, PopBatchId),
     invisible_ms: i64,
     holder: Option<PopAutoRenewConsumerId>,
-    writer: &mut PopLeaseRecordEncoder,
+    encoder: &mut PopLeaseRecordEncoder,
 ) -> bool {
     let Some(topic_leases) = broker.pop_leases.find(group, topic) else {
         return false;
@@ -309,18 +343,20 @@ pub(crate) fn renew(
     let Some(leases) = lease_queues.queues.get_mut(&queue) else {
         return false;
     };
+
     let until = broker.node.clock.now_ms().saturating_add(invisible_ms);
     let Some(change) = leases.renew(batch, until, holder) else {
         return false;
     };
     leases.apply(&change);
-    writer.push(group, topic, queue, &change);
+    encoder.push(group, topic, queue, &change);
     drop(lease_queues);
+
     broker.pop_leases.schedule_expiry(until);
     true
 }
 
-/// Begins a queue again at another offset, because it was reset.
+/// Restarts a queue at the offset `next` after a reset, unless that would change nothing.
 pub(super) fn restart(
     broker: &BrokerState,
     group: &str,
@@ -333,7 +369,7 @@ pub(super) fn restart(
     }
 }
 
-/// The same, also if that changes nothing in memory.
+/// Like [`restart`], but logs the restart even if it changes nothing in memory.
 pub(super) fn log_restart(
     broker: &BrokerState,
     group: &str,
@@ -343,22 +379,22 @@ pub(super) fn log_restart(
 ) {
     let change = PopLeaseChange::Restarted { next };
     leases.apply(&change);
-    let mut writer = PopLeaseRecordEncoder::default();
-    writer.push(group, topic, id, &change);
-    if let Err(error) = store(broker, &mut writer) {
-        tracing::warn!(group, topic, %error, "a reset offset is lost if the broker stops now");
+    let mut encoder = PopLeaseRecordEncoder::default();
+    encoder.push(group, topic, id, &change);
+    if let Err(error) = store(broker, &mut encoder) {
+        tracing::warn!(group, topic, %error, "cannot store an offset reset; it is lost if the broker stops now");
     }
 }
 
-/// Waits a limited time until a new master has read the leases.
+/// Waits up to [`LOAD_TIMEOUT`] for a new master to load the leases.
 pub(crate) async fn loaded(broker: &BrokerState) {
     if !broker.pop_leases.is_loaded() {
         let _ = timeout(LOAD_TIMEOUT, broker.pop_leases.wait_loaded()).await;
     }
 }
 
-/// Blocks until a new master has read the leases. A reset or a deletion before that would miss
-/// them, and they would come back.
+/// Blocks until a new master has loaded the leases. An earlier reset or deletion would miss the
+/// leases, and loading would then restore them.
 pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
     let is_ready = || broker.pop_leases.is_loaded() || !broker.node.is_master();
     if !is_ready() {
@@ -366,13 +402,16 @@ pub(crate) fn wait_loaded(broker: &BrokerState) -> Result<(), RequestError> {
             broker.pools.admin_requests.wait(loaded(broker));
         });
     }
+
+    if is_ready() {
+        return Ok(());
+    }
     let remark = "the leases of popped messages are being read from the log";
-    let busy = || RequestError::new(response_code::SYSTEM_BUSY, remark);
-    is_ready().then_some(()).ok_or_else(busy)
+    Err(RequestError::new(response_code::SYSTEM_BUSY, remark))
 }
 
-/// The offset of a queue was reset by a request. Without this, the old leases would come back after
-/// a restart, if no consumer pops before.
+/// Applies an offset reset to the leases of a queue right away. Otherwise a broker restart before
+/// the next pop would restore the old leases.
 pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
     let id = PopTopicKindAndQueueId {
         topic_kind: PopSourceTopicKind::Topic,
@@ -387,18 +426,20 @@ pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i3
     broker.wake_consumers(topic, group);
 }
 
-/// Ends all leases of a group whose offsets are deleted. They would commit the old offsets again.
-pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), PutError> {
+/// Ends all leases of a group whose offsets are being deleted, because the leases would commit the
+/// old offsets again.
+pub(crate) fn clear_group(broker: &BrokerState, deleted_group: &str) -> Result<(), PutError> {
     broker
         .pop_leases
-        .remove_queues(|group, _, _| group == deleted);
-    let mut writer = PopLeaseRecordEncoder::default();
+        .remove_queues(|group, _, _| group == deleted_group);
+
+    let mut encoder = PopLeaseRecordEncoder::default();
     // Idle queues are not in the table, but a new master may still read their records.
     let queue = broker.store.find_queue(LEASE_TOPIC, 0);
     if queue.is_some_and(|queue| queue.end_offset() > 0) {
-        writer.push_group_cleared(deleted);
+        encoder.push_group_cleared(deleted_group);
     }
-    store(broker, &mut writer)?;
+    store(broker, &mut encoder)?;
     broker.store.drive();
     Ok(())
 }
@@ -411,37 +452,37 @@ pub(super) fn commit(
     id: PopTopicKindAndQueueId,
     leases: &QueuePopLeases,
 ) {
-    let stored = id.topic_kind.topic(group, topic);
+    let stored_topic = id.topic_kind.topic(group, topic);
     let offsets = &broker.metadata.offsets;
-    offsets.advance(group, &stored, id.id, leases.committable_offset());
+    offsets.advance(group, &stored_topic, id.id, leases.committable_offset());
 }
 
 /// Appends the collected changes. The caller must write the log. Returns `None` if there are no
 /// changes.
 pub(crate) fn store(
     broker: &BrokerState,
-    writer: &mut PopLeaseRecordEncoder,
+    encoder: &mut PopLeaseRecordEncoder,
 ) -> Result<Option<AppendResult>, PutError> {
-    if writer.is_empty() {
+    if encoder.is_empty() {
         return Ok(None);
     }
     let topic = own_topic(broker, LEASE_TOPIC)?;
-    append_leases(broker, &topic, &writer.take()).map(Some)
+    append_leases(broker, &topic, &encoder.take()).map(Some)
 }
 
-/// The same for the changes of consumers. Their responses wait like those of sends, but never for a
-/// slave that is away.
+/// Like [`store()`], for changes that consumers have requested. Returns what their responses must
+/// wait for: the same as for a send request, except that they never wait for an unavailable slave.
 pub(crate) fn store_for_response(
     broker: &BrokerState,
-    writer: &mut PopLeaseRecordEncoder,
+    encoder: &mut PopLeaseRecordEncoder,
 ) -> Result<ResponseDurabilityRequirement, RequestError> {
-    let mut target = ResponseDurabilityRequirement::nothing(broker);
-    if let Some(appended) = store(broker, writer).map_err(|error| refusal(&error))? {
-        (target.ack_level, _) =
+    let mut durability = ResponseDurabilityRequirement::nothing(broker);
+    if let Some(appended) = store(broker, encoder).map_err(|error| refusal(&error))? {
+        (durability.ack_level, _) =
             broker.ack_level(&broker.node.config(), false, appended.end_phy_offset);
-        target.end_phy_offset = appended.end_phy_offset;
+        durability.end_phy_offset = appended.end_phy_offset;
     }
-    Ok(target)
+    Ok(durability)
 }
 
 /// The response if leases cannot be stored.
@@ -468,14 +509,16 @@ pub(super) fn record_at(
     }))
 }
 
-/// The offset of a record in a queue of this topic, which may be a light queue. A retry has the
-/// offset in its retry topic.
+/// The offset of a record in a queue of this topic, which may be a light queue. For a retried
+/// message, it is the offset in the retry topic.
 pub(crate) fn offset_in(topic: &str, record: &MessageRecordView<'_>) -> i64 {
     let was_dispatched = store::is_light_queue(topic)
         && record.topic != topic.as_bytes()
         && !record
             .topic
             .starts_with(RETRY_GROUP_TOPIC_PREFIX.as_bytes());
-    let offset = was_dispatched.then(|| lite::offset_in_light_queue(record.properties, topic));
-    offset.flatten().unwrap_or(record.queue_offset)
+    if was_dispatched && let Some(offset) = lite::offset_in_light_queue(record.properties, topic) {
+        return offset;
+    }
+    record.queue_offset
 }

@@ -1,6 +1,6 @@
-//! Hands out the messages of lite topics (upstream `PopLiteMessageProcessor`). Each is an ordered
-//! queue with the usual leases, which are in memory only while it has messages in flight. A pop
-//! looks only at the lite topics in its client's ready list ([`broker_core::lite`]).
+//! Delivers the messages of lite topics (upstream `PopLiteMessageProcessor`). Each lite topic is an
+//! ordered queue with the usual leases, which stay in memory only while it has messages in flight.
+//! A pop examines only the lite topics in its client's ready list ([`broker_core::lite`]).
 
 use broker_core::BrokerState;
 use broker_core::lite::LiteParentTopicGroupClientKey;
@@ -17,14 +17,14 @@ use crate::append::group_commit::ResponseDurabilityRequirement;
 use crate::pop::leases;
 
 const QUEUE: PopTopicKindAndQueueId = PopTopicKindAndQueueId::LITE;
-/// Most lite topics that one attempt looks at, so that it does not keep its thread for long.
+/// The most lite topics that one attempt examines, so that it does not occupy its thread for long.
 const MAX_EXAMINED: usize = 256;
 
 /// The client of a pop from lite topics.
 pub(crate) struct LitePopClient {
     pub(crate) client_id: Box<str>,
     pub(crate) user: Option<Box<str>>,
-    /// Its group gets all lite topics.
+    /// Whether the client's group is a wildcard group, which gets all lite topics.
     pub(crate) subscribes_all_lite_topics: bool,
 }
 
@@ -41,7 +41,8 @@ impl LitePopClient {
     }
 }
 
-/// When a pop ends, in whatever way, the next one takes over what it has left in the ready list.
+/// Wakes the client's next waiting pop when this pop ends, however it ends. That pop takes over the
+/// lite topics that remain in the ready list.
 pub(super) struct WakeNextLitePopWaiterOnDrop<'a>(
     pub(super) &'a BrokerState,
     pub(super) LiteParentTopicGroupClientKey<'a>,
@@ -49,14 +50,15 @@ pub(super) struct WakeNextLitePopWaiterOnDrop<'a>(
 
 impl Drop for WakeNextLitePopWaiterOnDrop<'_> {
     fn drop(&mut self) {
-        self.0
+        let Self(broker, key) = *self;
+        broker
             .lite_subscriptions
-            .wake_if_ready(self.1, &self.0.suspended_polls);
+            .wake_if_ready(key, &broker.suspended_polls);
     }
 }
 
-/// Hands out messages of the lite topics that are ready for the client. It reads from disk only if
-/// it `may_block`.
+/// Pops messages from the lite topics that are ready for the client. Reads from disk only if
+/// `may_block` is set.
 pub(super) fn attempt(
     broker: &BrokerState,
     (job, consumer): (&ValidatedPopRequest, &LitePopClient),
@@ -66,79 +68,92 @@ pub(super) fn attempt(
 ) -> PopAttemptOutcome {
     let table = &broker.lite_subscriptions;
     let key = consumer.key(job);
-    let attempt = job.order_attempt_id.as_deref().unwrap_or_default();
-    match table.begin_pop(
+    let attempt_id = job.order_attempt_id.as_deref().unwrap_or_default();
+
+    let needs_scan = table.begin_pop(
         key,
         consumer.user.as_deref(),
         consumer.subscribes_all_lite_topics,
-        attempt,
+        attempt_id,
         job.connection_id,
-    ) {
+    );
+    match needs_scan {
         Ok(false) => {}
         Ok(true) if may_block => scan(broker, key),
         Ok(true) => return PopAttemptOutcome::Disk(QUEUE),
         Err(exceeded) => return PopAttemptOutcome::Refused(exceeded.into()),
     }
-    let mut collector = PopResultBuilder::new(broker, job, memory);
-    let mut target = ResponseDurabilityRequirement::nothing(broker);
-    let mut served = Vec::new();
-    let mut otherwise = PopAttemptOutcome::More;
-    let mut without_room = Vec::new();
+
+    let mut builder = PopResultBuilder::new(broker, job, memory);
+    let mut durability = ResponseDurabilityRequirement::nothing(broker);
+    let mut served_topics = Vec::new();
+    let mut topics_without_room = Vec::new();
+    let mut outcome_if_empty = PopAttemptOutcome::More;
+    let requeue =
+        |name: &str| table.mark_ready(key.parent_topic, key.group, name, &broker.suspended_polls);
+
     for _ in 0..MAX_EXAMINED {
-        if collector.is_full() {
+        if builder.is_full() {
             break;
         }
         let Some(name) = table.take_ready(key) else {
-            otherwise = PopAttemptOutcome::Nothing;
+            outcome_if_empty = PopAttemptOutcome::Nothing;
             break;
         };
-        // It would count as a repeated attempt. The end of its lease marks it again.
-        if served.contains(&name) {
+        // A second pop from the same lite topic would look like a repeated attempt. The topic is
+        // marked as ready again when its lease ends.
+        if served_topics.contains(&name) {
             continue;
         }
-        let start = collector.records.len();
+
         let queue = lite::queue_name(key.parent_topic, &name);
         if let Err(error) = check_room(broker, key.group, &queue) {
-            without_room.push((name, error));
+            topics_without_room.push((name, error));
             continue;
         }
-        match pop_queue(&mut collector, &queue, lease_topic, may_block) {
+
+        let records_start = builder.records.len();
+        match pop_queue(&mut builder, &queue, lease_topic, may_block) {
             Ok(Some(end)) => {
-                target.end_phy_offset = end;
-                served.push(name);
+                durability.end_phy_offset = end;
+                served_topics.push(name);
             }
-            Ok(None) => collector.records.truncate(start),
+            Ok(None) => builder.records.truncate(records_start),
             Err(outcome) => {
-                collector.records.truncate(start);
+                builder.records.truncate(records_start);
                 if matches!(outcome, PopAttemptOutcome::Refused(_)) {
-                    // It may be refused for long, for example a dead letter on a full disk. So the
-                    // other lite topics come first.
-                    table.mark_ready(key.parent_topic, key.group, &name, &broker.suspended_polls);
+                    // The rejection may last, for example for a dead letter on a full disk. So let
+                    // the other lite topics go first.
+                    requeue(&name);
                 } else {
                     table.put_back(key, name);
                 }
-                otherwise = outcome;
+                outcome_if_empty = outcome;
                 break;
             }
         }
     }
-    for (name, error) in without_room {
-        table.mark_ready(key.parent_topic, key.group, &name, &broker.suspended_polls);
+
+    // Requeue these only now, or the loop above would have taken them again.
+    for (name, error) in topics_without_room {
+        requeue(&name);
         if matches!(
-            otherwise,
+            outcome_if_empty,
             PopAttemptOutcome::Nothing | PopAttemptOutcome::More
         ) {
-            otherwise = PopAttemptOutcome::Refused(error.into());
+            outcome_if_empty = PopAttemptOutcome::Refused(error.into());
         }
     }
-    if served.is_empty() {
-        return otherwise;
+
+    if served_topics.is_empty() {
+        return outcome_if_empty;
     }
-    table.note_delivery(key, attempt, served);
-    collector.deliver(target)
+    table.note_delivery(key, attempt_id, served_topics);
+    builder.deliver(durability)
 }
 
-/// Checks `maxLmqConsumerOffsets` before a group begins with the messages of a lite topic.
+/// Checks `maxLmqConsumerOffsets` before a group begins to consume a lite topic. The limit applies
+/// only if the group would need a new offset.
 pub(super) fn check_room(
     broker: &BrokerState,
     group: &str,
@@ -150,10 +165,13 @@ pub(super) fn check_room(
         .check_room(&broker.node.config(), group, queue);
     let needs_offset =
         || broker.pop_leases.find(group, queue).is_none() && broker.store.max_offset(queue, 0) > 0;
-    room.or_else(|error| if needs_offset() { Err(error) } else { Ok(()) })
+    match room {
+        Err(error) if needs_offset() => Err(error),
+        _ => Ok(()),
+    }
 }
 
-/// Marks the lite topics in which a wildcard group has a backlog. Blocks.
+/// Marks as ready the lite topics in which a wildcard group has a backlog. Blocks.
 fn scan(
     broker: &BrokerState,
     LiteParentTopicGroupClientKey {
@@ -176,19 +194,20 @@ fn scan(
 /// [`SingleQueuePopContext::run`] for the queue of a lite topic. After an error, the lite topic has
 /// to stay in the ready list.
 fn pop_queue(
-    collector: &mut PopResultBuilder<'_>,
+    builder: &mut PopResultBuilder<'_>,
     queue: &str,
     lease_topic: &Topic,
     may_block: bool,
 ) -> Result<Option<u64>, PopAttemptOutcome> {
-    let broker = collector.broker;
-    let group = &*collector.request.group;
+    let broker = builder.broker;
+    let group = &*builder.request.group;
     let committed = broker.metadata.offsets.query(group, queue, 0);
-    if committed.unwrap_or(0) >= broker.store.max_offset(queue, 0)
-        && broker.pop_leases.find(group, queue).is_none()
-    {
+    let is_caught_up = committed.unwrap_or(0) >= broker.store.max_offset(queue, 0);
+    if is_caught_up && broker.pop_leases.find(group, queue).is_none() {
         return Ok(None);
     }
+
+    // Bring the leases in line with offset resets and commits.
     let topic_leases = broker.pop_leases.open(group, queue);
     let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::More)?;
     let (reset, committed) = broker.metadata.offsets.position(group, queue, 0);
@@ -202,8 +221,9 @@ fn pop_queue(
     if committed > leases.committable_offset() {
         leases.skip_to(committed);
     }
+
     let pop = SingleQueuePopContext {
-        result_builder: collector,
+        result_builder: builder,
         topic_leases: &topic_leases,
         stored_topic: queue,
         queue: QUEUE,

@@ -1,7 +1,7 @@
-//! The lag of a group of lite consumers (upstream `LiteConsumerLagCalculator`).
+//! The lag of a lite consumer group (upstream `LiteConsumerLagCalculator`).
 //!
-//! A lite topic counts if the group has an offset in it, subscribes to it, or is a wildcard group.
-//! Nothing is kept between two calls: each walks through the lite topics of the parent.
+//! A lite topic is included if the group has an offset in it, subscribes to it, or is a wildcard
+//! group. Nothing is cached: each call iterates over the lite topics of the parent.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,38 +11,41 @@ use protocol::body::LiteLagInfo;
 use protocol::lite::{LiteConsumerGroupAttributes, parse_queue_name};
 use store::{LightQueueOffsetSummary, ReadError};
 
-/// Least length of the two rankings in which the oldest message is looked for.
+/// The minimum length of the two rankings that are searched for the oldest message.
 const MIN_RANKED: usize = 8;
 
-/// What a group has not acknowledged in its lite topics.
+/// The unacknowledged messages of a group in its lite topics.
 #[derive(Debug, Default)]
 pub(crate) struct LiteConsumerGroupLag {
     pub(crate) parent_topic: String,
-    /// All such messages.
+    /// The number of unacknowledged messages in all lite topics.
     pub(crate) unacked_message_count: i64,
-    /// Those of them that are on lease.
+    /// The number of unacknowledged messages that are on lease.
     pub(crate) in_flight_message_count: i64,
-    /// The lite topics with the most of them, in descending order.
+    /// The lite topics with the most unacknowledged messages, in descending order.
     pub(crate) top_lite_topics_by_count: Vec<LiteLagInfo>,
-    /// The lite topics with the oldest of them, beginning with the oldest. Reading a message of
-    /// every lite topic would take too long, so these are chosen among the largest and among those
-    /// that have been idle longest.
+    /// The lite topics with the oldest unacknowledged messages, oldest first. Reading a message of
+    /// every lite topic would take too long, so the candidates are only those with the largest lag
+    /// and those that have been idle longest.
     pub(crate) top_lite_topics_by_age: Vec<LiteLagInfo>,
-    /// Set if the time of a message could not be read. The counts are right all the same.
+    /// Set if the store time of a message could not be read. The counts are still correct.
     pub(crate) failed_read: Option<ReadError>,
 }
 
 impl LiteConsumerGroupLag {
-    /// Returns `None` unless the group is bound to a parent. The rankings have at least `ranked`
-    /// rows, if so many lite topics have lag. Reads up to twice as many messages, so it may block.
-    pub(crate) fn of(broker: &BrokerState, group: &str, ranked: usize) -> Option<Self> {
+    /// Computes the lag of a group; `None` unless it is bound to a parent topic. The rankings have
+    /// at least `ranking_len` rows, if that many lite topics have lag. Reads up to twice as many
+    /// messages, so it may block.
+    pub(crate) fn of(broker: &BrokerState, group: &str, ranking_len: usize) -> Option<Self> {
         let settings = broker.metadata.groups.find(group)?;
         let attributes = LiteConsumerGroupAttributes::of(&settings.attributes)?;
         let mut lag = Self {
             parent_topic: attributes.parent_topic.to_owned(),
             ..Self::default()
         };
-        let ranked = ranked.max(MIN_RANKED);
+
+        // Sum up the lag, and choose the candidates for the rankings without reading any message.
+        let ranking_len = ranking_len.max(MIN_RANKED);
         let mut largest = BinaryHeap::new();
         let mut idlest = BinaryHeap::new();
         for (queue, info) in broker
@@ -50,39 +53,49 @@ impl LiteConsumerGroupLag {
             .light_queue_pages(attributes.parent_topic)
             .flatten()
         {
-            let first = first_unacknowledged(broker, group, &attributes, &queue, info);
-            let Some(first) = first.filter(|first| *first < info.max_offset) else {
+            let first_unacked = first_unacknowledged(broker, group, &attributes, &queue, info);
+            let Some(first) = first_unacked.filter(|first| *first < info.max_offset) else {
                 continue;
             };
+
             let count = info.max_offset - first;
             lag.unacked_message_count += count;
             lag.in_flight_message_count += in_flight(broker, group, &queue).min(count);
             let row = (queue, first, count);
-            keep_smallest(&mut largest, ranked, Reverse(count), &row);
-            keep_smallest(&mut idlest, ranked, info.last_store_timestamp, &row);
+            keep_smallest(&mut largest, ranking_len, Reverse(count), &row);
+            keep_smallest(&mut idlest, ranking_len, info.last_store_timestamp, &row);
         }
+
+        // Read the time of the first unacknowledged message of each candidate.
         let mut describe = |(queue, first, lag_count): (String, i64, i64)| {
-            let time = broker.store.store_time_at(&queue, 0, first);
-            let time = time.unwrap_or_else(|error| {
-                lag.failed_read = Some(error);
-                None
-            });
+            let store_time = broker
+                .store
+                .store_time_at(&queue, 0, first)
+                .unwrap_or_else(|error| {
+                    lag.failed_read = Some(error);
+                    None
+                });
             LiteLagInfo {
                 lite_topic: parse_queue_name(&queue).map_or("", |(_, name)| name).into(),
                 lag_count,
-                earliest_unconsumed_timestamp: time.unwrap_or(-1),
+                earliest_unconsumed_timestamp: store_time.unwrap_or(-1),
             }
         };
-        let largest = largest.into_sorted_vec().into_iter();
-        lag.top_lite_topics_by_count = largest.map(|(_, row)| describe(row)).collect();
-        lag.top_lite_topics_by_age = idlest.into_iter().map(|(_, row)| describe(row)).collect();
-        lag.top_lite_topics_by_age
-            .extend_from_slice(&lag.top_lite_topics_by_count);
-        lag.top_lite_topics_by_age
-            .retain(|row| row.earliest_unconsumed_timestamp > 0);
-        lag.top_lite_topics_by_age
+        let by_count: Vec<_> = largest
+            .into_sorted_vec()
+            .into_iter()
+            .map(|(_, row)| describe(row))
+            .collect();
+        let mut by_age: Vec<_> = idlest.into_iter().map(|(_, row)| describe(row)).collect();
+
+        by_age.extend_from_slice(&by_count);
+        by_age.retain(|row| row.earliest_unconsumed_timestamp > 0);
+        by_age
             .sort_by_cached_key(|row| (row.earliest_unconsumed_timestamp, row.lite_topic.clone()));
-        lag.top_lite_topics_by_age.dedup();
+        by_age.dedup();
+
+        lag.top_lite_topics_by_count = by_count;
+        lag.top_lite_topics_by_age = by_age;
         Some(lag)
     }
 
@@ -93,14 +106,11 @@ impl LiteConsumerGroupLag {
 
     /// The store time of the first message in [`Self::top_lite_topics_by_age`], in ms since 1970.
     pub(crate) fn earliest_ms(&self) -> Option<i64> {
-        Some(
-            self.top_lite_topics_by_age
-                .first()?
-                .earliest_unconsumed_timestamp,
-        )
+        let oldest = self.top_lite_topics_by_age.first()?;
+        Some(oldest.earliest_unconsumed_timestamp)
     }
 
-    /// The age of that message in ms; 0 if there is none.
+    /// The age of the oldest unacknowledged message in ms; 0 if there is none.
     pub(crate) fn age_ms(&self, now_ms: i64) -> i64 {
         self.earliest_ms().map_or(0, |at| (now_ms - at).max(0))
     }
@@ -114,29 +124,25 @@ pub(crate) fn is_parent_of(broker: &BrokerState, group: &str, topic: &str) -> bo
 /// The topic to which the group is bound.
 pub(crate) fn bound_parent(broker: &BrokerState, group: &str) -> Option<String> {
     let settings = broker.metadata.groups.find(group)?;
-    Some(
-        LiteConsumerGroupAttributes::of(&settings.attributes)?
-            .parent_topic
-            .to_owned(),
-    )
+    let attributes = LiteConsumerGroupAttributes::of(&settings.attributes)?;
+    Some(attributes.parent_topic.to_owned())
 }
 
-/// The number of messages in the lite topics of a parent that count for no group.
+/// The number of messages in those lite topics of `parent` that no group consumes.
 pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
     let table = &broker.metadata.groups;
     let groups = Vec::from_iter(table.names().iter().filter_map(|name| table.find(name)));
-    let bound: Vec<_> = groups
+    let bound_groups: Vec<_> = groups
         .iter()
         .filter_map(|group| {
-            Some((
-                &group.group_name,
-                LiteConsumerGroupAttributes::of(&group.attributes)?,
-            ))
+            let attributes = LiteConsumerGroupAttributes::of(&group.attributes)?;
+            Some((&group.group_name, attributes))
         })
         .filter(|(_, attributes)| attributes.parent_topic == parent)
         .collect();
+
     let is_unclaimed = |(queue, info): &(String, LightQueueOffsetSummary)| {
-        bound.iter().all(|(group, attributes)| {
+        bound_groups.iter().all(|(group, attributes)| {
             first_unacknowledged(broker, group, attributes, queue, *info).is_none()
         })
     };
@@ -148,7 +154,7 @@ pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
 }
 
 /// The offset of the first stored message that a group has not acknowledged in the queue of a lite
-/// topic; `None` if that does not count for the group.
+/// topic; `None` if the group does not consume that lite topic.
 pub(crate) fn first_unacknowledged(
     broker: &BrokerState,
     group: &str,
@@ -158,12 +164,12 @@ pub(crate) fn first_unacknowledged(
 ) -> Option<i64> {
     let committed = broker.metadata.offsets.query(group, queue, 0);
     let (parent, name) = parse_queue_name(queue)?;
-    let counts = committed.is_some()
+    let is_consumed = committed.is_some()
         || attributes.is_wildcard
         || broker
             .lite_subscriptions
             .has_subscriber(parent, group, name);
-    counts.then(|| {
+    is_consumed.then(|| {
         committed
             .unwrap_or(0)
             .max(info.min_offset)
@@ -174,18 +180,13 @@ pub(crate) fn first_unacknowledged(
 fn in_flight(broker: &BrokerState, group: &str, queue: &str) -> i64 {
     let leased = broker.pop_leases.find(group, queue).and_then(|leases| {
         let lease_queues = leases.lock()?;
-        Some(
-            lease_queues
-                .queues
-                .values()
-                .map(|queue| queue.messages())
-                .sum(),
-        )
+        let counts = lease_queues.queues.values().map(|queue| queue.messages());
+        Some(counts.sum())
     });
     leased.map_or(0, u64::cast_signed)
 }
 
-/// Adds a row to the `limit` rows with the smallest keys, if it belongs to them.
+/// Adds a row to `kept` if its key is among the `limit` smallest so far.
 fn keep_smallest<K: Ord, R: Ord + Clone>(
     kept: &mut BinaryHeap<(K, R)>,
     limit: usize,

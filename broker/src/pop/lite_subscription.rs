@@ -6,11 +6,14 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::lite::{
-    LiteEvictionNotice, LiteParentTopicGroupClientKey, LiteQuotaExceeded, LiteSubscriptionRules,
+    LiteEvictionNotice, LiteParentTopicGroupClientKey, LiteQuotaExceeded, LiteSubscriptionOutcome,
+    LiteSubscriptionRules,
 };
+use config::broker::BrokerConfig;
 use protocol::header::NotifyUnsubscribeLiteRequestHeader;
 use protocol::lite::{
-    self, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction, LiteSubscriptionChange,
+    self, LiteConsumerGroupAttributes, LiteOffsetKind, LiteOffsetOption, LiteSubscriptionAction,
+    LiteSubscriptionChange,
 };
 use protocol::{RemotingCommand, request_code, response_code};
 use store::BoundaryType;
@@ -18,7 +21,7 @@ use store::BoundaryType;
 use super::consume_request::ConsumeAuthorizationRequest;
 use super::leases;
 use super::pop_request;
-use crate::authorization::Principal;
+use crate::authorization::{Authorized, Principal};
 use crate::request_error::RequestError;
 use crate::send::put::validate_lite_topic;
 
@@ -34,15 +37,15 @@ impl From<LiteQuotaExceeded> for RequestError {
     }
 }
 
-/// Carries out a change, and waits until it is as safe as a send. Notices for the client go to
-/// `connection` from now on, unless it is 0. Blocks.
+/// Applies a subscription change, and waits until it is stored as durably as a message. From now
+/// on, notices for the client go to `connection`, unless that is 0. Blocks.
 pub(crate) fn change_subscriptions(
     broker: &Arc<BrokerState>,
     principal: &Principal,
     change: &LiteSubscriptionChange,
     connection: u64,
 ) -> Result<(), RequestError> {
-    use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
+    use LiteSubscriptionAction::{CompleteAdd, PartialAdd, PartialRemove};
     let config = broker.node.config();
     let action = change.action;
     let key = LiteParentTopicGroupClientKey {
@@ -50,6 +53,7 @@ pub(crate) fn change_subscriptions(
         group: &change.group,
         client_id: &change.client_id,
     };
+
     let code = request_code::LITE_SUBSCRIPTION_CTL;
     let request = principal.authorize(ConsumeAuthorizationRequest::new(
         code,
@@ -59,86 +63,132 @@ pub(crate) fn change_subscriptions(
     pop_request::on_master(broker)?;
     let settings = broker.metadata.groups.find(key.group);
     let attributes = pop_request::lite_attributes(settings.as_deref(), &request);
-    let mut rules = LiteSubscriptionRules::default();
-    let mut names = &change.lite_topic_set;
+
+    // A wildcard group gets all lite topics, so the names that its client lists are ignored.
     let no_names = BTreeSet::new();
-    if matches!(action, PartialAdd | CompleteAdd) {
-        let job = pop_request::job(broker, &config, &request, -1, None)?;
-        pop_request::check_lite_client(&job, key.client_id)?;
-        let attributes = attributes.clone()?;
-        if attributes.is_wildcard && action == PartialAdd {
-            let remark = format!("the group {} gets all lite topics", key.group);
-            return Err(RequestError::new(response_code::ILLEGAL_OPERATION, remark));
-        } else if attributes.is_wildcard {
-            names = &no_names;
-        }
-        for name in names {
-            validate_lite_topic(&config, name).map_err(|error| {
-                RequestError::new(response_code::INVALID_PARAMETER, error.to_string())
-            })?;
-        }
-        rules = LiteSubscriptionRules {
+    let is_adding = matches!(action, PartialAdd | CompleteAdd);
+    let is_wildcard = attributes.as_ref().is_ok_and(|group| group.is_wildcard);
+    let names = if is_adding && is_wildcard {
+        &no_names
+    } else {
+        &change.lite_topic_set
+    };
+
+    let table = &broker.lite_subscriptions;
+    let rules = if is_adding {
+        let attributes = check_addition(broker, &config, &request, change, &attributes, names)?;
+        LiteSubscriptionRules {
             is_exclusive: attributes.is_exclusive,
             client_quota: attributes.max_lite_topics_per_client,
             broker_quota: usize::try_from(config.max_lite_subscription_count).unwrap_or(0),
             user: principal.user(),
-        };
-    } else if broker
-        .lite_subscriptions
+        }
+    } else if table
         .client(key.parent_topic, key.group, key.client_id)
-        .is_none()
+        .is_some()
     {
+        LiteSubscriptionRules::default()
+    } else {
+        // An unknown client has nothing to remove.
         return Ok(());
-    }
+    };
+
+    // A partial change may reset offsets, which must not miss leases that are still being loaded.
     if matches!(action, PartialAdd | PartialRemove) {
         leases::wait_loaded(broker)?;
     }
+
     let parent = broker.metadata.topics.get(key.parent_topic);
     let is_owner = |name: &str| {
-        let owner = parent.as_ref().and_then(|p| p.order_queues()?.owner(name));
+        let owner = parent
+            .as_ref()
+            .and_then(|topic| topic.order_queues()?.owner(name));
         owner.is_none_or(|(group, _)| group == broker.node.name())
     };
-    let outcome = broker
-        .lite_subscriptions
-        .change(key, action, names, rules, is_owner, connection)?;
-    let attributes = attributes.ok();
-    // The subscription has changed, so a failed read must not skip the steps below.
-    let mut sought = Ok(());
-    match action {
+    let outcome = table.change(key, action, names, rules, is_owner, connection)?;
+
+    // The subscription has changed, so a failed reset must not skip the steps below.
+    let reset_result = reset_offsets(broker, key, change, attributes.ok(), &outcome);
+    table.resume(key, &broker.suspended_polls);
+    for eviction in outcome.evictions {
+        notify_unsubscribe(broker, key.group, eviction);
+    }
+
+    // A change without effect may be the retry of one that never became durable, so it waits too.
+    // The exception is the complete set, which clients resend periodically.
+    let must_persist = outcome.is_changed
+        || action != CompleteAdd
+        || broker.state_log.has_unlogged_subscriptions();
+    if must_persist {
+        broker.change_state(|| Ok::<(), RequestError>(()))?;
+    }
+    reset_result
+}
+
+/// Checks that the client may subscribe to the lite topics `names`, and returns the attributes of
+/// its group. An error in `attributes` is reported only if the checks of the topic and the client
+/// pass.
+fn check_addition<'a>(
+    broker: &Arc<BrokerState>,
+    config: &BrokerConfig,
+    request: &Authorized<ConsumeAuthorizationRequest<'_>>,
+    change: &LiteSubscriptionChange,
+    attributes: &Result<LiteConsumerGroupAttributes<'a>, RequestError>,
+    names: &BTreeSet<String>,
+) -> Result<LiteConsumerGroupAttributes<'a>, RequestError> {
+    let job = pop_request::job(broker, config, request, -1, None)?;
+    pop_request::check_lite_client(&job, &change.client_id)?;
+
+    let attributes = attributes.clone()?;
+    if attributes.is_wildcard && change.action == LiteSubscriptionAction::PartialAdd {
+        let remark = format!("the group {} gets all lite topics", change.group);
+        return Err(RequestError::new(response_code::ILLEGAL_OPERATION, remark));
+    }
+
+    for name in names {
+        validate_lite_topic(config, name).map_err(|error| {
+            RequestError::new(response_code::INVALID_PARAMETER, error.to_string())
+        })?;
+    }
+    Ok(attributes)
+}
+
+/// Performs the offset resets that a subscription change or the group's attributes call for.
+/// Attempts all of them, and returns the first error.
+fn reset_offsets(
+    broker: &BrokerState,
+    key: LiteParentTopicGroupClientKey<'_>,
+    change: &LiteSubscriptionChange,
+    attributes: Option<LiteConsumerGroupAttributes<'_>>,
+    outcome: &LiteSubscriptionOutcome,
+) -> Result<(), RequestError> {
+    use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
+
+    let mut result = Ok(());
+    match change.action {
         PartialAdd => {
             if attributes.is_some_and(|group| group.resets_offset_on_takeover) {
                 for eviction in &outcome.evictions {
-                    sought = sought.and(seek(broker, key, &eviction.lite_topic, FROM_FIRST));
+                    result = result.and(seek(broker, key, &eviction.lite_topic, FROM_FIRST));
                 }
             }
             if let Some(option) = change.offset_option {
-                for name in names {
-                    sought = sought.and(seek(broker, key, name, option));
+                for name in &change.lite_topic_set {
+                    result = result.and(seek(broker, key, name, option));
                 }
             }
         }
         PartialRemove if attributes.is_some_and(|group| group.resets_offset_on_unsubscribe) => {
             for name in &outcome.unsubscribed_topics {
-                sought = sought.and(seek(broker, key, name, FROM_FIRST));
+                result = result.and(seek(broker, key, name, FROM_FIRST));
             }
         }
         PartialRemove | CompleteAdd | CompleteRemove => {}
     }
-    broker
-        .lite_subscriptions
-        .resume(key, &broker.suspended_polls);
-    for eviction in outcome.evictions {
-        notify_unsubscribe(broker, key.group, eviction);
-    }
-    // A client repeats a change that was not confirmed, and its complete set all the time.
-    if outcome.is_changed || action != CompleteAdd || broker.state_log.has_unlogged_subscriptions()
-    {
-        broker.change_state(|| Ok::<(), RequestError>(()))?;
-    }
-    sought
+    result
 }
 
-/// Moves the group within a lite topic, and ends its leases there. May read from disk.
+/// Resets the group's offset in a lite topic, and ends its leases there. May read from disk.
 fn seek(
     broker: &BrokerState,
     key: LiteParentTopicGroupClientKey<'_>,
@@ -148,7 +198,8 @@ fn seek(
     let store = &broker.store;
     let queue = lite::queue_name(key.parent_topic, name);
     let max = store.max_offset(&queue, 0);
-    let target = match (option.kind, option.value) {
+
+    let requested = match (option.kind, option.value) {
         // Without messages, every option means the beginning.
         _ if max == 0 => return Ok(()),
         (LiteOffsetKind::Policy, LiteOffsetOption::POLICY_MIN) => 0,
@@ -160,13 +211,15 @@ fn seek(
             store.offset_by_time(&queue, 0, time, BoundaryType::Lower)?
         }
     };
+
     let min = store.min_offset(&queue, 0);
-    let target = target.max(min).min(max);
+    let target = requested.max(min).min(max);
     match super::lite::check_room(broker, key.group, &queue) {
         // Without an offset, the group begins there anyway.
         Err(_) if target <= min => return Ok(()),
         room => room?,
     }
+
     broker
         .metadata
         .offsets
@@ -175,7 +228,8 @@ fn seek(
     Ok(())
 }
 
-/// If the notice does not arrive, the client's next complete set causes another at the owner.
+/// Tells a client that it has lost a lite topic to another client. If the notice is lost, the
+/// client's next complete set triggers another one at the broker that owns the lite topic.
 fn notify_unsubscribe(broker: &BrokerState, group: &str, eviction: LiteEvictionNotice) {
     let connections = &broker.clients.connections;
     if let Some(session) = connections.session(eviction.connection_id) {

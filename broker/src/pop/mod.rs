@@ -1,5 +1,5 @@
-//! Hands out messages to consumers that pop (upstream `PopMessageProcessor`). What a lease is, and
-//! where leases are stored, is explained in [`broker_core::pop`].
+//! Delivers messages to consumers that pop (upstream `PopMessageProcessor`). [`broker_core::pop`]
+//! explains what a lease is and where leases are stored.
 //!
 //! An [`attempt`] reads only from memory. If it needs the disk, [`pop`] continues with
 //! [`attempt_with_disk`] on a thread that may block.
@@ -57,28 +57,28 @@ use crate::request_error::RequestError;
 
 /// Most bytes of messages in one response. A single message may be longer.
 const MAX_BYTES: usize = 1 << 20;
-/// A pop looks for messages for at least this time, also if its consumer does not wait for new
-/// ones.
+/// A pop may search the queues for at least this long, even if its consumer does not wait for new
+/// messages.
 const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
-/// One in so many pops begins with the messages that are handed out again; the others read them
-/// last (upstream `popFromRetryProbability` 20).
+/// One in this many pops reads the retry topics first; the others read them last (upstream
+/// `popFromRetryProbability` 20).
 const RETRIES_FIRST: u16 = 5;
-/// A message that could not be sent to its consumer is free after this time.
+/// A message that could not be sent to its consumer can be redelivered after this time.
 const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
-/// A checked pop.
+/// A pop request that has passed all checks.
 pub(crate) struct ValidatedPopRequest {
     pub(crate) group: Box<str>,
     pub(crate) topic: Arc<Topic>,
     /// `None` for any queue.
     pub(crate) queue_id: Option<i32>,
     pub(crate) max_count: usize,
-    /// How long nobody else gets the messages.
+    /// How long the messages stay invisible to other consumers.
     pub(crate) invisible_ms: i64,
     pub(crate) filter: SubscriptionFilter,
-    /// Counts the filter in the memory budget.
+    /// The filter's share of the memory budget.
     pub(crate) filter_memory: LongPollMemoryReservation,
-    /// Where a group begins that is new: at the last message, or at the first.
+    /// Whether a new group begins at the last message rather than at the first.
     pub(crate) new_group_starts_from_last: bool,
     /// Set if the group consumes in order. The text identifies this attempt of the consumer, and
     /// may be empty.
@@ -87,7 +87,7 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) connection_id: u64,
     /// The quota of the consumer's user.
     pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
-    /// The quota of its group.
+    /// The quota of the consumer's group.
     pub(crate) group_quota: Option<Arc<QuotaLimiter>>,
     /// Set if the messages come from the lite topics of `topic`.
     pub(crate) lite_client: Option<LitePopClient>,
@@ -109,7 +109,8 @@ pub(crate) struct PopResult {
     pub(crate) batches: SmallVec<[PoppedQueueBatch; 4]>,
     /// The records as they are stored.
     pub(crate) records: BytesMut,
-    /// Their part of the memory budget, unless they are small. It must go with the response.
+    /// The records' share of the memory budget, unless they are small. It must be held until the
+    /// response is sent.
     pub(crate) memory: Option<MemoryReservation>,
     /// The response waits until the leases are in the log.
     pub(crate) durability: ResponseDurabilityRequirement,
@@ -123,14 +124,14 @@ pub(crate) struct PoppedQueueBatch {
     pub(crate) queue: PopTopicKindAndQueueId,
     pub(crate) batch: PopBatchId,
     pub(crate) offsets: Vec<i64>,
-    /// In an ordered queue: how many times each message was handed out before.
+    /// In an ordered queue, how many times each message has been delivered before.
     pub(crate) reconsume_times: Box<[u16]>,
-    /// Place of the records in [`Popped::records`].
+    /// The range of this batch's records in [`PopResult::records`].
     pub(crate) record_byte_range: Range<usize>,
 }
 
 impl PoppedQueueBatch {
-    /// The topic under which the table of leases has this batch.
+    /// The topic under which the lease table keeps this batch.
     pub(crate) fn leased_topic<'a>(&'a self, job: &'a ValidatedPopRequest) -> &'a str {
         self.lite_topic_queue_name
             .as_deref()
@@ -138,12 +139,12 @@ impl PoppedQueueBatch {
     }
 }
 
-/// The result of one look at the queues.
+/// The result of one pass over the queues.
 #[derive(Debug)]
 pub(crate) enum PopAttemptOutcome {
     Popped(Box<PopResult>),
     Nothing,
-    /// Nothing that the consumer wants was found so far, but there are more messages.
+    /// No message has matched so far, but there are more to examine.
     More,
     /// This queue must be read from disk.
     Disk(PopTopicKindAndQueueId),
@@ -155,54 +156,61 @@ pub(crate) enum PopAttemptOutcome {
 /// Why a pop ends without messages.
 #[derive(Debug)]
 pub(crate) enum EmptyPopReason {
-    /// There were none until the deadline.
+    /// No message arrived before the deadline.
     Nothing,
     /// Too many pops are waiting.
     TooMany,
     Refused(RequestError),
 }
 
-/// Hands out messages, or waits for them until the deadline. Ends early if the consumer has gone.
+/// Pops messages, or waits for them until the deadline. Ends early once `is_consumer_present`
+/// returns false.
 pub(crate) async fn pop(
     broker: &Arc<BrokerState>,
     job: &Arc<ValidatedPopRequest>,
     deadline: Instant,
-    is_there: impl Fn() -> bool,
+    is_consumer_present: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
-    let mut is_last = false;
-    let _ready_list = job
+    let _wake_guard = job
         .lite_client
         .as_ref()
         .map(|lite| WakeNextLitePopWaiterOnDrop(broker, lite.key(job)));
     let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
+
     quotas::wait_for_pop(broker, job.quotas(), search_until).await?;
-    let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
-    let mut granted = None;
+
+    // Register before the first attempt, so that a message that arrives during it wakes this pop.
+    let mut waiter = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
+    let mut granted_memory = None;
     let mut quota_slots = None;
+    let mut is_last_attempt = false;
+
     loop {
         if !broker.node.is_master() {
             return Err(EmptyPopReason::Nothing);
         }
-        let known = tokio::time::timeout_at(search_until, broker.pop_leases.wait_loaded()).await;
-        if known.is_err() || !is_there() {
+        let loaded = tokio::time::timeout_at(search_until, broker.pop_leases.wait_loaded()).await;
+        if loaded.is_err() || !is_consumer_present() {
             return Err(EmptyPopReason::Nothing);
         }
-        let found = {
-            let mut memory = granted.take();
+
+        let outcome = {
+            let mut memory = granted_memory.take();
             match attempt_in_memory(broker, job, &mut memory) {
                 PopAttemptOutcome::Disk(queue) => on_disk(broker, job, queue, memory).await,
-                found => found,
+                outcome => outcome,
             }
         };
-        match found {
+
+        match outcome {
             PopAttemptOutcome::Popped(popped) => return Ok(*popped),
             PopAttemptOutcome::Refused(refused) => return Err(EmptyPopReason::Refused(refused)),
-            PopAttemptOutcome::Nothing if is_last => return Err(EmptyPopReason::Nothing),
+            PopAttemptOutcome::Nothing if is_last_attempt => return Err(EmptyPopReason::Nothing),
             PopAttemptOutcome::Nothing => {}
             PopAttemptOutcome::Memory(bytes) => {
-                let room = broker.node.memory.responses.reserve(bytes);
-                let room = tokio::time::timeout_at(search_until, room).await;
-                granted = Some(room.map_err(|_| EmptyPopReason::Nothing)?);
+                let reserving = broker.node.memory.responses.reserve(bytes);
+                let reservation = tokio::time::timeout_at(search_until, reserving).await;
+                granted_memory = Some(reservation.map_err(|_| EmptyPopReason::Nothing)?);
                 continue;
             }
             PopAttemptOutcome::More | PopAttemptOutcome::Disk(_)
@@ -215,22 +223,25 @@ pub(crate) async fn pop(
                 continue;
             }
         }
+
         if quota_slots.is_none() {
             quota_slots = Some(quotas::admit_waiting_pop(job.quotas())?);
         }
+
         // After the deadline there is one more attempt, because a message may have arrived at the
         // same moment.
-        let woken = tokio::time::timeout_at(deadline, waiting.woken()).await;
-        if !is_there() {
-            // The unused wake-up goes to the next pop.
+        let wakeup = tokio::time::timeout_at(deadline, waiter.woken()).await;
+        if !is_consumer_present() {
+            // Dropping `waiter` passes the unused wake-up on to the next pop.
             return Err(EmptyPopReason::Nothing);
         }
-        is_last = woken.is_err();
-        waiting.consume_wakeup();
-        waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
+        is_last_attempt = wakeup.is_err();
+        waiter.consume_wakeup();
+        waiter = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
     }
 }
 
+/// Registers a pop to be woken when messages arrive. Returns `None` if too many pops are waiting.
 fn register<'a>(
     broker: &'a BrokerState,
     job: &ValidatedPopRequest,
@@ -250,36 +261,42 @@ fn register<'a>(
     })
 }
 
+/// Runs [`attempt_with_disk`] on a thread that may block.
 async fn on_disk(
     broker: &Arc<BrokerState>,
     job: &Arc<ValidatedPopRequest>,
     queue: PopTopicKindAndQueueId,
     mut memory: Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
-    let (found, result) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let state = Arc::clone(broker);
-    let popping = Arc::clone(job);
-    let taken = broker.pools.cold_reads.run(move || {
-        let attempt = attempt_with_disk(&state, &popping, queue, &mut memory);
-        if let Err(PopAttemptOutcome::Popped(popped)) = found.send(attempt) {
-            release_undelivered(&state, &popping, &popped);
+    let request = Arc::clone(job);
+    let is_accepted = broker.pools.cold_reads.run(move || {
+        let outcome = attempt_with_disk(&state, &request, queue, &mut memory);
+
+        // If the pop was cancelled meanwhile, nobody will send these messages.
+        if let Err(PopAttemptOutcome::Popped(popped)) = sender.send(outcome) {
+            release_undelivered(&state, &request, &popped);
         }
     });
-    if taken {
-        result.await.unwrap_or(PopAttemptOutcome::Nothing)
+
+    if is_accepted {
+        receiver.await.unwrap_or(PopAttemptOutcome::Nothing)
     } else {
         PopAttemptOutcome::Refused(busy())
     }
 }
 
-/// Frees messages soon, because their consumer has gone.
+/// Shortens the leases of popped messages whose consumer has disconnected, so that they are soon
+/// redelivered.
 pub(crate) fn release_undelivered(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
     popped: &PopResult,
 ) {
-    let mut writer = PopLeaseRecordEncoder::default();
-    let after = i64::try_from(UNDELIVERED_RELEASE_DELAY.as_millis()).unwrap_or(0);
+    let mut encoder = PopLeaseRecordEncoder::default();
+    let delay_ms = i64::try_from(UNDELIVERED_RELEASE_DELAY.as_millis()).unwrap_or(0);
+
     for part in &popped.batches {
         for offset in &part.offsets {
             let claim = leases::PoppedMessageRef {
@@ -292,18 +309,19 @@ pub(crate) fn release_undelivered(
             leases::extend(
                 broker,
                 &claim,
-                InvisibleTimeChange::counted(after),
-                &mut writer,
+                InvisibleTimeChange::counted(delay_ms),
+                &mut encoder,
             );
         }
     }
-    if let Err(error) = leases::store(broker, &mut writer) {
-        tracing::debug!(%error, "messages of a consumer that has gone stay on lease");
+
+    if let Err(error) = leases::store(broker, &mut encoder) {
+        tracing::debug!(%error, "cannot shorten the leases of a disconnected consumer");
     }
     broker.store.drive();
 }
 
-/// Looks for messages in memory and hands them out.
+/// Pops messages that are in memory, without waiting.
 pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> PopAttemptOutcome {
     if !quotas::may_pop(broker, job.quotas()) {
         return PopAttemptOutcome::More;
@@ -311,7 +329,8 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> P
     attempt_in_memory(broker, job, &mut None)
 }
 
-/// `memory`: what was granted for the messages so far. A result with messages takes it along.
+/// Makes one pass over the queues, and pops the messages that are in memory. `memory` is the
+/// reservation that was granted so far; a result with messages takes it over.
 fn attempt_in_memory(
     broker: &Arc<BrokerState>,
     job: &ValidatedPopRequest,
@@ -320,46 +339,52 @@ fn attempt_in_memory(
     if !broker.pop_leases.is_loaded() || broker.pop_leases.is_full() {
         return PopAttemptOutcome::Nothing;
     }
-    let lease_topic = broker.metadata.topics.get(LEASE_TOPIC);
-    let Some(lease_topic) = lease_topic.filter(|_| !broker.state_log.has_unlogged_metadata())
-    else {
-        // It is created there, and a new group is logged before its leases.
-        let id = job.queue_id.unwrap_or(0);
-        let topic_kind = PopSourceTopicKind::Topic;
-        return PopAttemptOutcome::Disk(PopTopicKindAndQueueId { topic_kind, id });
+
+    // The attempt with disk creates the lease topic, and logs a new group before its leases.
+    let lease_topic = match broker.metadata.topics.get(LEASE_TOPIC) {
+        Some(topic) if !broker.state_log.has_unlogged_metadata() => topic,
+        _ => {
+            let id = job.queue_id.unwrap_or(0);
+            let topic_kind = PopSourceTopicKind::Topic;
+            return PopAttemptOutcome::Disk(PopTopicKindAndQueueId { topic_kind, id });
+        }
     };
     if let Some(consumer) = &job.lite_client {
         return lite::attempt(broker, (job, consumer), &lease_topic, memory, false);
     }
+
     let topic_leases = broker.pop_leases.open(&job.group, job.topic.name());
     let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::Nothing;
     };
     lease_queues.last_pop_at = Some(broker.node.clock.monotonic());
-    let mut collector = PopResultBuilder::new(broker, job, memory);
-    // Each decision has its own bits, so that none follows from another.
+    let mut builder = PopResultBuilder::new(broker, job, memory);
+
+    // Each random choice uses its own bits, so that the choices are independent.
     let random = broker.pop_leases.next_random();
     let [for_queue, for_retries, for_priority] = [0, 16, 32].map(|shift| (random >> shift) as u16);
     let highest_first = job.queue_id.is_none() && reads_by_priority(broker, job, for_priority);
     let retries_first = !highest_first && for_retries.is_multiple_of(RETRIES_FIRST);
+
     'sources: for (topic_kind, topic) in sources(broker, job, retries_first) {
-        let queues = topic.config.read_queue_nums.max(0);
-        let only = job
-            .queue_id
-            .filter(|_| topic_kind == PopSourceTopicKind::Topic);
-        let first = only.unwrap_or(for_queue.into());
-        for at in 0..only.map_or(queues, |_| 1.min(queues)) {
-            if collector.is_full() {
+        // A requested queue id applies only to the topic itself, not to its retry topics.
+        let queue_count = topic.config.read_queue_nums.max(0);
+        let (first_id, queues_to_visit) = match job.queue_id {
+            Some(id) if topic_kind == PopSourceTopicKind::Topic => (id, queue_count.min(1)),
+            _ => (i32::from(for_queue), queue_count),
+        };
+
+        for index in 0..queues_to_visit {
+            if builder.is_full() {
                 break 'sources;
             }
-            let id = if highest_first {
-                if broker.node.config().priority_order_asc {
-                    queues - 1 - at
-                } else {
-                    at
-                }
+
+            let id = if !highest_first {
+                (first_id + index) % queue_count
+            } else if broker.node.config().priority_order_asc {
+                queue_count - 1 - index
             } else {
-                (first + at) % queues
+                index
             };
             let queue_id = PopTopicKindAndQueueId { topic_kind, id };
             if lease_queues.queues_being_read.contains(&queue_id) {
@@ -369,19 +394,22 @@ fn attempt_in_memory(
             let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
                 continue;
             };
-            if !collector.read(&mut lease_queues, queue_id, &topic, queue) {
-                if collector.batches.is_empty() {
+
+            // Go to the disk only if there is nothing to deliver yet.
+            if !builder.read(&mut lease_queues, queue_id, &topic, queue) {
+                if builder.batches.is_empty() {
                     return PopAttemptOutcome::Disk(queue_id);
                 }
                 break 'sources;
             }
         }
     }
-    collector.finish(&topic_leases, &mut lease_queues, &lease_topic)
+
+    builder.finish(&topic_leases, &mut lease_queues, &lease_topic)
 }
 
-/// Whether this pop begins with the highest queue, which has the messages with the highest
-/// priority. `priority.factor` of the group is the share of such pops in percent.
+/// Whether this pop reads the queues in priority order, highest first. The group's
+/// `priority.factor` is the percentage of pops that do.
 fn reads_by_priority(broker: &BrokerState, job: &ValidatedPopRequest, random: u16) -> bool {
     const ALWAYS: u32 = 100;
     let attributes = &job.topic.config.attributes;
@@ -393,36 +421,40 @@ fn reads_by_priority(broker: &BrokerState, job: &ValidatedPopRequest, random: u1
     u32::from(random) % ALWAYS < factor.unwrap_or(ALWAYS)
 }
 
-/// The topics from which the group pops: this one, and the retry topics for it that exist.
+/// The topics from which the group pops: the requested one, and those of its retry topics that
+/// exist.
 fn sources(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
     retries_first: bool,
 ) -> SmallVec<[(PopSourceTopicKind, Arc<Topic>); 3]> {
     let topics = broker.metadata.topics.table();
-    let mut found = SmallVec::new();
+    let mut sources = SmallVec::new();
+
     // The topic may have been deleted or created again while the pop was waiting.
     let light_queue = || broker.metadata.topics.light_queue(job.topic.name());
     let Some(topic) = topics.get(job.topic.name()).cloned().or_else(light_queue) else {
-        return found;
+        return sources;
     };
-    found.push((PopSourceTopicKind::Topic, topic));
+    sources.push((PopSourceTopicKind::Topic, topic));
+
     for source in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
         if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name()))
             && broker
                 .metadata
                 .owns_pop_retry_topic(topic.name(), &job.group)
         {
-            found.push((source, Arc::clone(topic)));
+            sources.push((source, Arc::clone(topic)));
         }
     }
+
     if retries_first {
-        found.rotate_left(1);
+        sources.rotate_left(1);
     }
-    found
+    sources
 }
 
-/// Removes the mark that a queue is being read, also after a panic.
+/// Removes a queue from the set of queues that are being read from disk, even after a panic.
 struct PopQueueReadGuard<'a> {
     broker: &'a BrokerState,
     topic_leases: &'a GroupTopicPopLeases,
@@ -435,7 +467,8 @@ impl Drop for PopQueueReadGuard<'_> {
             return;
         };
         lease_queues.queues_being_read.remove(&self.queue);
-        if std::mem::take(&mut lease_queues.needs_consumer_wakeup) {
+        if lease_queues.needs_consumer_wakeup {
+            lease_queues.needs_consumer_wakeup = false;
             drop(lease_queues);
             let GroupTopicPopLeases { topic, group, .. } = self.topic_leases;
             self.broker.suspended_polls.wake_pop(topic, group);
@@ -443,21 +476,19 @@ impl Drop for PopQueueReadGuard<'_> {
     }
 }
 
-/// Looks for messages in one queue, also on disk, and hands them out. It never returns
-/// [`PopAttemptOutcome::Nothing`] for a queue without messages, because there are other queues.
-/// Blocks.
+/// Pops messages from one queue, reading from disk if necessary. Blocks.
+///
+/// For a queue without messages it returns [`PopAttemptOutcome::More`], not
+/// [`PopAttemptOutcome::Nothing`], because other queues may have some.
 fn attempt_with_disk(
     broker: &Arc<BrokerState>,
     job: &ValidatedPopRequest,
     queue_id: PopTopicKindAndQueueId,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
-    let log = &broker.state_log;
-    let is_new = broker.metadata.topics.get(LEASE_TOPIC).is_none() || log.has_unlogged_metadata();
-    let logged = if is_new { log.flush_metadata() } else { Ok(0) };
-    let lease_topic = match logged.and_then(|_| own_topic(broker, LEASE_TOPIC)) {
-        Ok(_) if is_new => return PopAttemptOutcome::More,
-        Ok(topic) => topic,
+    let lease_topic = match prepare_lease_topic(broker) {
+        Ok(Some(topic)) => topic,
+        Ok(None) => return PopAttemptOutcome::More,
         Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
     };
     if let Some(consumer) = &job.lite_client {
@@ -466,34 +497,45 @@ fn attempt_with_disk(
         }
         return lite::attempt(broker, (job, consumer), &lease_topic, memory, true);
     }
-    let name = queue_id.topic_kind.topic(&job.group, job.topic.name());
-    let Some(topic) = broker.metadata.topics.get(&name) else {
+
+    let stored_topic = queue_id.topic_kind.topic(&job.group, job.topic.name());
+    let Some(topic) = broker.metadata.topics.get(&stored_topic) else {
         return PopAttemptOutcome::Nothing;
     };
     let Some(Ok(queue)) = topic.queue(&broker.store, queue_id.id) else {
         return PopAttemptOutcome::Nothing;
     };
+
+    // Finding the initial offset may read from disk, so do it before taking the lock.
     let offsets = &broker.metadata.offsets;
-    let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
-    let first = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
+    let is_first_pop = offsets
+        .query(&job.group, &stored_topic, queue_id.id)
+        .is_none();
+    let initial_offset = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
+
     let topic_leases = broker.pop_leases.open(&job.group, job.topic.name());
-    let mut collector = PopResultBuilder::new(broker, job, memory);
-    let mut target = ResponseDurabilityRequirement::nothing(broker);
+    let mut builder = PopResultBuilder::new(broker, job, memory);
+    let mut durability = ResponseDurabilityRequirement::nothing(broker);
     let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::Nothing;
     };
-    // A deletion takes this lock after it has changed the table, and removes offsets afterwards.
-    let current = broker.metadata.topics.get(&name);
-    let is_same = |current| Arc::ptr_eq(&current, &topic) || store::is_light_queue(&name);
+
+    // Do not commit an offset for a topic that was deleted meanwhile. A deletion changes the topic
+    // table, then takes this lock, and only then removes the offsets.
+    let current = broker.metadata.topics.get(&stored_topic);
+    let is_same = |current| Arc::ptr_eq(&current, &topic) || store::is_light_queue(&stored_topic);
     if !current.is_some_and(is_same) {
         return PopAttemptOutcome::More;
     }
-    if let Some(first) = first
-        && offsets.query(&job.group, &name, queue_id.id).is_none()
+    if let Some(initial_offset) = initial_offset
+        && offsets
+            .query(&job.group, &stored_topic, queue_id.id)
+            .is_none()
     {
-        offsets.commit(&job.group, &name, queue_id.id, first);
+        offsets.commit(&job.group, &stored_topic, queue_id.id, initial_offset);
     }
-    let leases = collector.position(&mut lease_queues, queue_id, &topic, queue);
+
+    let leases = builder.position(&mut lease_queues, queue_id, &topic, queue);
     if leases.is_none() || !lease_queues.queues_being_read.insert(queue_id) {
         return PopAttemptOutcome::More;
     }
@@ -503,24 +545,40 @@ fn attempt_with_disk(
         topic_leases: &topic_leases,
         queue: queue_id,
     };
+
     let pop = SingleQueuePopContext {
-        result_builder: &mut collector,
+        result_builder: &mut builder,
         topic_leases: &topic_leases,
-        stored_topic: &name,
+        stored_topic: &stored_topic,
         queue: queue_id,
         lease_record_topic: &lease_topic,
         allows_blocking_reads: true,
     };
-    target.end_phy_offset = match pop.run(lease_queues) {
+    durability.end_phy_offset = match pop.run(lease_queues) {
         Ok(Some(end)) => end,
         Ok(None) => return PopAttemptOutcome::More,
         Err(outcome) => return outcome,
     };
-    collector.deliver(target)
+    builder.deliver(durability)
 }
 
-/// Where a group begins that has never read from this queue (upstream `getInitOffset`). May read
-/// from disk.
+/// Returns the lease topic if leases can be stored right away. Otherwise logs the pending metadata,
+/// creates the topic if it is missing, and returns `None`, after which the attempt starts over.
+/// Blocks.
+fn prepare_lease_topic(broker: &BrokerState) -> Result<Option<Arc<Topic>>, PutError> {
+    let log = &broker.state_log;
+    let needs_setup =
+        broker.metadata.topics.get(LEASE_TOPIC).is_none() || log.has_unlogged_metadata();
+    if needs_setup {
+        log.flush_metadata()?;
+    }
+
+    let topic = own_topic(broker, LEASE_TOPIC)?;
+    Ok((!needs_setup).then_some(topic))
+}
+
+/// The offset at which a group begins if it has never read from this queue (upstream
+/// `getInitOffset`). May read from disk.
 fn first_offset(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
@@ -532,8 +590,9 @@ fn first_offset(
     if min >= max || id.topic_kind != PopSourceTopicKind::Topic || !job.new_group_starts_from_last {
         return min.min(max);
     }
-    // If the queue is young, the consumer was probably started before its first message.
-    // After a failed read nothing is skipped.
+
+    // If the queue is young, the consumer was probably started before its first message. If that
+    // cannot be determined because a read fails, skip nothing either.
     let is_young = || broker.is_in_memory(queue.topic(), id.id, 0);
     if min <= 0 && matches!(is_young(), Ok(Some(true)) | Err(_)) {
         0
@@ -543,7 +602,7 @@ fn first_offset(
     }
 }
 
-/// What was found for one pop so far.
+/// Collects the messages and the lease changes of one pop attempt.
 struct PopResultBuilder<'a> {
     broker: &'a BrokerState,
     request: &'a ValidatedPopRequest,
@@ -551,14 +610,14 @@ struct PopResultBuilder<'a> {
     records: BytesMut,
     max_bytes: usize,
     memory: &'a mut Option<MemoryReservation>,
-    /// The bytes for which the budget had no room.
+    /// The size of a reservation that the memory budget has denied.
     memory_denied_bytes: Option<usize>,
     batches: SmallVec<[PoppedQueueBatch; 4]>,
     lease_changes: SmallVec<[(PopTopicKindAndQueueId, PopLeaseChange); 4]>,
     writer: PopLeaseRecordEncoder,
     message_count: usize,
     rest_num: i64,
-    /// A queue has messages that were not looked at.
+    /// Whether a queue has messages that were not examined.
     has_unscanned_messages: bool,
 }
 
@@ -596,7 +655,8 @@ impl<'a> PopResultBuilder<'a> {
             || self.memory_denied_bytes.is_some()
     }
 
-    /// Counts so many bytes of records in the memory budget. Returns false if it has no room.
+    /// Grows the memory reservation to cover `bytes` of records. Returns false if the budget has no
+    /// room.
     fn reserve(&mut self, bytes: usize) -> bool {
         let pool = &self.broker.node.memory.responses;
         bytes <= SMALL_BYTES
@@ -606,10 +666,12 @@ impl<'a> PopResultBuilder<'a> {
                 .try_grow_to(bytes)
     }
 
+    /// When the leases of this pop expire, in ms since 1970.
     fn until(&self) -> i64 {
         self.pop_time.saturating_add(self.request.invisible_ms)
     }
 
+    /// Decides what this pop may take from a queue. Only an ordered pop can be blocked or repeated.
     fn decide(&self, leases: &QueuePopLeases) -> OrderedPopDecision {
         match &self.request.order_attempt_id {
             Some(attempt) => leases.next_ordered(attempt, self.pop_time),
@@ -617,18 +679,19 @@ impl<'a> PopResultBuilder<'a> {
         }
     }
 
+    /// A store request for as many messages as still fit into the result.
     fn request<'r>(
         &'r self,
         name: &'r str,
         id: PopTopicKindAndQueueId,
         offset: i64,
     ) -> GetMessageRequest<'r> {
-        let rest = self.request.max_count.min(MAX_BATCH) - self.message_count;
+        let remaining_count = self.request.max_count.min(MAX_BATCH) - self.message_count;
         GetMessageRequest {
             topic: name,
             queue_id: id.id,
             offset,
-            max_count: u32::try_from(rest).unwrap_or(0),
+            max_count: u32::try_from(remaining_count).unwrap_or(0),
             max_bytes: self.max_bytes.saturating_sub(self.records.len()),
             // As in upstream, retries are filtered by tags but not by SQL92.
             filter: match &self.request.filter {
@@ -640,8 +703,9 @@ impl<'a> PopResultBuilder<'a> {
         }
     }
 
-    /// The leases of a queue, after a reset and after commits of other consumers. Returns `None` if
-    /// the group has never read from the queue and the disk is needed to decide where it begins.
+    /// Returns the leases of a queue, after applying any offset reset and the commits of other
+    /// consumers. Returns `None` if the group has never read from the queue, and the disk is needed
+    /// to decide where it begins.
     fn position<'b>(
         &mut self,
         lease_queues: &'b mut GroupTopicPopLeasesInner,
@@ -662,6 +726,8 @@ impl<'a> PopResultBuilder<'a> {
                 next,
             );
         }
+
+        // Give a new group its initial offset, if that is possible without the disk.
         let needs_disk = self.request.new_group_starts_from_last
             && id.topic_kind == PopSourceTopicKind::Topic
             && queue.max_offset() > 0;
@@ -670,6 +736,7 @@ impl<'a> PopResultBuilder<'a> {
             offsets.commit(group, topic.name(), id.id, first);
             committed = Some(first);
         }
+
         let committed = committed?;
         let leases = lease_queues
             .queues
@@ -678,6 +745,7 @@ impl<'a> PopResultBuilder<'a> {
         if committed > leases.committable_offset() {
             leases.skip_to(committed);
         }
+
         if self.request.order_attempt_id.is_none() && leases.is_ordered() {
             leases.forget_order();
             self.broker.pop_leases.signal().wake();
@@ -685,7 +753,7 @@ impl<'a> PopResultBuilder<'a> {
         Some(leases)
     }
 
-    /// Reads the next messages of a queue from memory. Returns false if they are on disk.
+    /// Reads the next messages of a queue from memory. Returns false if the disk is needed.
     fn read(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
@@ -696,53 +764,57 @@ impl<'a> PopResultBuilder<'a> {
         let Some(leases) = self.position(lease_queues, id, topic, queue) else {
             return false;
         };
-        let from = leases.next_pop_offset();
+        let next_offset = leases.next_pop_offset();
         match self.decide(leases) {
             OrderedPopDecision::Next(_) => {}
             OrderedPopDecision::Taken => return true,
             OrderedPopDecision::Again(_) => return false,
         }
-        if from == queue.max_offset() {
+        if next_offset == queue.max_offset() {
             return true;
         }
-        let start = self.records.len();
+
+        // The store request borrows `self`, so the buffer is moved out during the read.
+        let records_start = self.records.len();
         let mut records = std::mem::take(&mut self.records);
         let outcome = {
-            let mut request = self.request(topic.name(), id, from);
-            request.max_bytes = self.max_bytes.saturating_sub(start);
+            let mut request = self.request(topic.name(), id, next_offset);
+            request.max_bytes = self.max_bytes.saturating_sub(records_start);
             self.broker
                 .store
                 .get_message(Some(queue), &request, &mut records)
         };
         self.records = records;
+
         match outcome {
             NonBlockingGetOutcome::Cold => {
-                self.records.truncate(start);
+                self.records.truncate(records_start);
                 false
             }
             NonBlockingGetOutcome::Done(_) if !self.reserve(self.records.len()) => {
-                (self.memory_denied_bytes, self.has_unscanned_messages) =
-                    (Some(self.records.len()), true);
-                self.records.truncate(start);
+                self.memory_denied_bytes = Some(self.records.len());
+                self.has_unscanned_messages = true;
+                self.records.truncate(records_start);
                 true
             }
             NonBlockingGetOutcome::Done(result) => {
-                self.take(lease_queues, id, queue, &result, start);
+                self.take(lease_queues, id, queue, &result, records_start);
                 true
             }
         }
     }
 
-    /// Prepares the leases for what was read from a queue. The records begin at `start`.
+    /// Prepares the leases for the records that were read from a queue, which begin at
+    /// `records_start` in the buffer.
     fn take(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
         id: PopTopicKindAndQueueId,
         queue: &ConsumeQueue,
         result: &GetMessageResult,
-        start: usize,
+        records_start: usize,
     ) {
-        let next = match result.status {
+        let next_offset = match result.status {
             GetMessageStatus::Found
             | GetMessageStatus::NoMatchedMessage
             | GetMessageStatus::MessageWasRemoving
@@ -750,8 +822,9 @@ impl<'a> PopResultBuilder<'a> {
             | GetMessageStatus::OffsetTooSmall => result.next_begin_offset,
             _ => return,
         };
-        let found = records(&self.records[start..]).map_while(Result::ok);
-        let offsets: Vec<i64> = found
+
+        let offsets: Vec<i64> = records(&self.records[records_start..])
+            .map_while(Result::ok)
             .map(|record| leases::offset_in(queue.topic(), &record))
             .collect();
         let order = self
@@ -762,14 +835,17 @@ impl<'a> PopResultBuilder<'a> {
                 attempt_id: attempt.clone(),
                 reconsume_times: Box::default(),
             });
-        let rest = (queue.max_offset() - next).max(0);
-        self.rest_num += rest;
+
+        let remaining = (queue.max_offset() - next_offset).max(0);
+        self.rest_num += remaining;
         let Some(leases) = lease_queues.queues.get_mut(&id) else {
             return;
         };
+
+        // No message has matched, so skip the examined range without a lease.
         if offsets.is_empty() {
-            leases.advance(next);
-            self.has_unscanned_messages |= rest > 0;
+            leases.advance(next_offset);
+            self.has_unscanned_messages |= remaining > 0;
             leases::commit(
                 self.broker,
                 &self.request.group,
@@ -779,11 +855,13 @@ impl<'a> PopResultBuilder<'a> {
             );
             return;
         }
+
         let times = (self.pop_time, self.until());
-        let Some(change) = leases.lease(&offsets, next, times, order) else {
-            self.records.truncate(start);
+        let Some(change) = leases.lease(&offsets, next_offset, times, order) else {
+            self.records.truncate(records_start);
             return;
         };
+
         let group = &*self.request.group;
         let topic = self.request.topic.name();
         self.writer.push(group, topic, id, &change);
@@ -795,28 +873,29 @@ impl<'a> PopResultBuilder<'a> {
                 batch: *batch,
                 offsets,
                 reconsume_times: Box::default(),
-                record_byte_range: start..self.records.len(),
+                record_byte_range: records_start..self.records.len(),
             });
         }
         self.lease_changes.push((id, change));
     }
 
-    /// Stores the leases, and then they count.
+    /// Appends the prepared leases to the log, and only then lets them take effect.
     fn finish(
         mut self,
         topic_leases: &GroupTopicPopLeases,
         lease_queues: &mut GroupTopicPopLeasesInner,
-        topic: &Topic,
+        lease_topic: &Topic,
     ) -> PopAttemptOutcome {
         let broker = self.broker;
         let ack_epoch = broker.pending_send_acks.epoch();
         let mut end_phy_offset = 0;
         if !self.writer.is_empty() {
-            match append_leases(broker, topic, self.writer.body()) {
+            match append_leases(broker, lease_topic, self.writer.body()) {
                 Ok(appended) => end_phy_offset = appended.end_phy_offset,
                 Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
             }
         }
+
         if self.batches.is_empty() {
             return if let Some(bytes) = self.memory_denied_bytes {
                 PopAttemptOutcome::Memory(bytes)
@@ -826,16 +905,18 @@ impl<'a> PopResultBuilder<'a> {
                 PopAttemptOutcome::Nothing
             };
         }
+
         let offsets = &broker.metadata.offsets;
         let GroupTopicPopLeases { group, topic, .. } = topic_leases;
         for (id, change) in self.lease_changes.drain(..) {
             if let Some(leases) = lease_queues.queues.get_mut(&id) {
                 leases.apply(&change);
-                let stored = id.topic_kind.topic(group, topic);
-                offsets.commit_pull_offset(group, &stored, id.id, leases.next_pop_offset());
+                let stored_topic = id.topic_kind.topic(group, topic);
+                offsets.commit_pull_offset(group, &stored_topic, id.id, leases.next_pop_offset());
             }
         }
         broker.pop_leases.schedule_expiry(self.until());
+
         self.deliver(ResponseDurabilityRequirement {
             ack_level: SendAckLevel::Confirmed,
             end_phy_offset,
@@ -843,18 +924,21 @@ impl<'a> PopResultBuilder<'a> {
         })
     }
 
-    /// Adds the leased messages to statistics and quotas, and wakes a pop for those that are left.
+    /// Builds the result. Adds its messages to the statistics and quotas, and wakes another pop if
+    /// messages remain.
     #[inline]
-    fn deliver(self, target: ResponseDurabilityRequirement) -> PopAttemptOutcome {
+    fn deliver(self, durability: ResponseDurabilityRequirement) -> PopAttemptOutcome {
         let broker = self.broker;
         let node = &self.broker.node;
         let job = self.request;
+
         let count = self.message_count as u64;
         let bytes = self.records.len() as u64;
-        let of_group = job.topic.group_stats(&node.stats, &job.group);
-        node.stats.get(&of_group, count, bytes);
+        let group_stats = job.topic.group_stats(&node.stats, &job.group);
+        node.stats.get(&group_stats, count, bytes);
         job.quotas()
             .charge_poll((count, bytes), || node.clock.monotonic());
+
         // Several ordered queues can become free at once, with one wake-up for all of them.
         let may_leave_queues = job.order_attempt_id.is_some() && job.queue_id.is_none();
         let polls = &broker.suspended_polls;
@@ -865,18 +949,19 @@ impl<'a> PopResultBuilder<'a> {
         } else if self.rest_num > 0 || self.has_unscanned_messages || may_leave_queues {
             polls.wake_pop(job.topic.name(), &job.group);
         }
+
         PopAttemptOutcome::Popped(Box::new(PopResult {
             pop_time: self.pop_time,
             rest_num: self.rest_num,
             batches: self.batches,
             records: self.records,
             memory: self.memory.take(),
-            durability: target,
+            durability,
         }))
     }
 }
 
-/// Appends a list of changes. The caller must write the log.
+/// Appends a record with encoded lease changes. The caller must write the log.
 fn append_leases(
     broker: &BrokerState,
     topic: &Topic,
@@ -905,47 +990,66 @@ fn append_leases(
     )
 }
 
-/// Whether the group would find a message now. In an ordered queue, no other consumer may have
-/// messages.
+/// Whether a pop would find a message now. An ordered queue is skipped while another consumer holds
+/// messages from it.
 fn has_message(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> bool {
-    let known = broker.pop_leases.find(&job.group, job.topic.name());
-    let lease_queues = known.as_ref().and_then(|topic_leases| topic_leases.lock());
+    let topic_leases = broker.pop_leases.find(&job.group, job.topic.name());
+    let lease_queues = topic_leases
+        .as_ref()
+        .and_then(|topic_leases| topic_leases.lock());
     let now = broker.node.clock.now_ms();
-    sources(broker, job, false)
-        .into_iter()
-        .any(|(topic_kind, topic)| {
-            job.queue_id
-                .filter(|_| topic_kind == PopSourceTopicKind::Topic)
-                .map_or(0..topic.config.read_queue_nums, |id| id..id + 1)
-                .any(|id| {
-                    let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
-                        return false;
-                    };
-                    let leases = lease_queues
-                        .as_ref()
-                        .and_then(|b| b.queues.get(&PopTopicKindAndQueueId { topic_kind, id }));
-                    let next = match (leases, &job.order_attempt_id) {
-                        (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
-                            OrderedPopDecision::Next(next) => next,
-                            OrderedPopDecision::Again(_) => return true,
-                            OrderedPopDecision::Taken => return false,
-                        },
-                        (Some(leases), None) => leases.next_pop_offset(),
-                        (None, _) => {
-                            let offsets = &broker.metadata.offsets;
-                            let committed = offsets.query(&job.group, topic.name(), id);
-                            committed.unwrap_or_else(|| queue.min_offset())
-                        }
-                    };
-                    next < queue.max_offset()
-                        && (topic_kind != PopSourceTopicKind::Topic
-                            || may_match(broker, job, queue, next))
-                })
-        })
+
+    for (topic_kind, topic) in sources(broker, job, false) {
+        let ids = match job.queue_id {
+            Some(id) if topic_kind == PopSourceTopicKind::Topic => id..id + 1,
+            _ => 0..topic.config.read_queue_nums,
+        };
+        for id in ids {
+            let queue_id = PopTopicKindAndQueueId { topic_kind, id };
+            let leases = lease_queues
+                .as_ref()
+                .and_then(|locked| locked.queues.get(&queue_id));
+            if queue_has_message(broker, job, &topic, queue_id, leases, now) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
-/// Whether the filter may take a message from this offset on. Only memory is read, so the answer is
-/// yes if the messages are many or old.
+/// Whether a pop would find a message in one queue of `topic`, given the group's leases there.
+fn queue_has_message(
+    broker: &BrokerState,
+    job: &ValidatedPopRequest,
+    topic: &Topic,
+    PopTopicKindAndQueueId { topic_kind, id }: PopTopicKindAndQueueId,
+    leases: Option<&QueuePopLeases>,
+    now: i64,
+) -> bool {
+    let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
+        return false;
+    };
+
+    let next_offset = match (leases, &job.order_attempt_id) {
+        (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
+            OrderedPopDecision::Next(offset) => offset,
+            OrderedPopDecision::Again(_) => return true,
+            OrderedPopDecision::Taken => return false,
+        },
+        (Some(leases), None) => leases.next_pop_offset(),
+        (None, _) => {
+            let committed = broker.metadata.offsets.query(&job.group, topic.name(), id);
+            committed.unwrap_or_else(|| queue.min_offset())
+        }
+    };
+
+    let is_retry_topic = topic_kind != PopSourceTopicKind::Topic;
+    next_offset < queue.max_offset()
+        && (is_retry_topic || may_match(broker, job, queue, next_offset))
+}
+
+/// Whether the filter may match a message at or after this offset. Only memory is read, so the
+/// result is true if there are too many messages to examine, or if they are on disk.
 fn may_match(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
@@ -955,6 +1059,7 @@ fn may_match(
     if matches!(job.filter, SubscriptionFilter::All) {
         return true;
     }
+
     let request = GetMessageRequest {
         topic: queue.topic(),
         queue_id: queue.queue_id(),
@@ -963,15 +1068,20 @@ fn may_match(
         max_bytes: usize::MAX,
         filter: job.filter.as_filter(),
     };
-    !matches!(
-        broker.store.get_message(None, &request, &mut BytesMut::new()),
-        NonBlockingGetOutcome::Done(read) if read.status == GetMessageStatus::NoMatchedMessage
-            && read.next_begin_offset >= read.max_offset
-    )
+    match broker
+        .store
+        .get_message(None, &request, &mut BytesMut::new())
+    {
+        NonBlockingGetOutcome::Done(result) => {
+            let has_more = result.next_begin_offset < result.max_offset;
+            result.status != GetMessageStatus::NoMatchedMessage || has_more
+        }
+        NonBlockingGetOutcome::Cold => true,
+    }
 }
 
-/// Waits until the group would find a message. Returns whether it would, and whether too many
-/// consumers are waiting.
+/// Waits up to `wait` until a pop would find a message. Returns two flags: whether there is a
+/// message, and whether the wait was rejected because too many consumers are waiting.
 pub(crate) async fn wait_for_message(
     broker: &Arc<BrokerState>,
     job: &ValidatedPopRequest,
@@ -979,35 +1089,37 @@ pub(crate) async fn wait_for_message(
 ) -> (bool, bool) {
     let deadline = Instant::now() + wait;
     loop {
-        let Some(waiting) = register(broker, job) else {
+        let Some(waiter) = register(broker, job) else {
             return (false, true);
         };
         if has_message(broker, job) {
             return (true, false);
         }
+
         let Ok(_slots) = job.quotas().admit_waiting_poll() else {
             return (false, true);
         };
-        let woken = tokio::time::timeout_at(deadline, waiting.woken()).await;
-        if woken.is_err() {
+        let wakeup = tokio::time::timeout_at(deadline, waiter.woken()).await;
+        if wakeup.is_err() {
             return (has_message(broker, job), false);
         }
-        // The wake-up is passed on when `waiting` is dropped, because this request takes no
+        // The wake-up is passed on when `waiter` is dropped, because this request takes no
         // message.
     }
 }
 
-/// Reads messages without a lease, for PEEK_MESSAGE. Returns them and the number of further ones.
-/// Blocks.
+/// Reads messages without leasing them, for PEEK_MESSAGE. Returns their records, and the number of
+/// messages that follow them. Blocks.
 pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (BytesMut, i64) {
-    let known = broker.pop_leases.find(&job.group, job.topic.name());
+    let topic_leases = broker.pop_leases.find(&job.group, job.topic.name());
     let memory = &mut None;
-    let mut collector = PopResultBuilder::new(broker, job, memory);
+    let mut builder = PopResultBuilder::new(broker, job, memory);
     let name = job.topic.name();
     let queues = match job.queue_id {
         Some(id) => id..id + 1,
         None => 0..job.topic.config.read_queue_nums,
     };
+
     for id in queues {
         let Some(Ok(queue)) = job.topic.queue(&broker.store, id) else {
             continue;
@@ -1016,25 +1128,33 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, job: &ValidatedPopRequest) -> (Byt
             topic_kind: PopSourceTopicKind::Topic,
             id,
         };
-        let lease_queues = known.as_ref().and_then(|topic_leases| topic_leases.lock());
-        let next = lease_queues.and_then(|lease_queues| {
+
+        let lease_queues = topic_leases
+            .as_ref()
+            .and_then(|topic_leases| topic_leases.lock());
+        let next_pop_offset = lease_queues.and_then(|lease_queues| {
             lease_queues
                 .queues
                 .get(&queue_id)
                 .map(QueuePopLeases::next_pop_offset)
         });
         let committed = || broker.metadata.offsets.query(&job.group, name, id);
-        let next = next.or_else(committed).unwrap_or(0).max(queue.min_offset());
-        let mut after = next;
-        if !collector.is_full() {
-            let mut records = std::mem::take(&mut collector.records);
-            let request = collector.request(name, queue_id, next);
+        let start_offset = next_pop_offset
+            .or_else(committed)
+            .unwrap_or(0)
+            .max(queue.min_offset());
+
+        // Once the result is full, the remaining queues are only counted.
+        let mut end_offset = start_offset;
+        if !builder.is_full() {
+            let mut records = std::mem::take(&mut builder.records);
+            let request = builder.request(name, queue_id, start_offset);
             let result = broker.store.get_message_cold(&request, &mut records);
-            collector.records = records;
-            collector.message_count += result.message_count as usize;
-            after += i64::from(result.message_count);
+            builder.records = records;
+            builder.message_count += result.message_count as usize;
+            end_offset += i64::from(result.message_count);
         }
-        collector.rest_num += (queue.max_offset() - after).max(0);
+        builder.rest_num += (queue.max_offset() - end_offset).max(0);
     }
-    (collector.records, collector.rest_num)
+    (builder.records, builder.rest_num)
 }

@@ -23,13 +23,13 @@ use crate::authorization::Authorized;
 use crate::pull::subscription;
 use crate::request_error::{RequestError, no_memory_for_poll};
 
-/// Longest id of a client of lite topics, which the state log repeats in each row.
+/// The maximum length of a lite consumer's client id, which the state log repeats in each row.
 const MAX_LITE_CLIENT_ID_BYTES: usize = 512;
-/// Longest id of an attempt, which leases keep: the most that their records can store. Clients send
-/// a UUID.
+/// The maximum length of an attempt id, which is the most that a lease record can store. Clients
+/// send a UUID.
 const MAX_ATTEMPT_ID_BYTES: usize = u8::MAX as usize;
 
-/// What a consumer asks of a pop.
+/// The parameters of a pop, as the consumer has sent them.
 pub(crate) struct PopOptions<'a> {
     /// Negative for any queue.
     pub(crate) queue_id: i32,
@@ -37,17 +37,20 @@ pub(crate) struct PopOptions<'a> {
     pub(crate) invisible_ms: i64,
     /// Type and text of the filter. An empty text matches every message.
     pub(crate) filter_type_and_expression: (&'a str, &'a str),
-    /// Set for a pop from the lite topics of this client, which needs an `order_attempt_id`. It has
-    /// no filter.
+    /// Set for a pop from the lite topics of this client. Such a pop needs an `order_attempt_id`,
+    /// and has no filter.
     pub(crate) lite_client_id: Option<&'a str>,
-    /// Those of the consumer's connection.
+    /// The quota permits of the consumer's connection.
     pub(crate) quota_permits: &'a ConnectionQuotaPermits,
-    /// The others are as in [`ValidatedPopRequest`].
+    /// See [`ValidatedPopRequest::new_group_starts_from_last`].
     pub(crate) new_group_starts_from_last: bool,
+    /// See [`ValidatedPopRequest::order_attempt_id`].
     pub(crate) order_attempt_id: Option<Box<str>>,
+    /// See [`ValidatedPopRequest::connection_id`].
     pub(crate) connection_id: u64,
 }
 
+/// Checks a pop request with all its options.
 pub(crate) fn validate(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
@@ -61,6 +64,7 @@ pub(crate) fn validate(
         options.queue_id,
         options.order_attempt_id,
     )?;
+
     if let Some(client_id) = options.lite_client_id {
         check_lite_client(&job, client_id)?;
         let settings = broker.metadata.groups.find(&job.group);
@@ -72,16 +76,18 @@ pub(crate) fn validate(
     } else {
         set_filter(broker, config, &mut job, options.filter_type_and_expression)?;
     }
+
     job.quotas().admit_connection(options.quota_permits)?;
-    let asked = usize::try_from(options.max_count).unwrap_or(0);
-    job.max_count = asked.clamp(1, job.quotas().limit(QuotaKind::MessagesOut));
+    let requested_count = usize::try_from(options.max_count).unwrap_or(0);
+    job.max_count = requested_count.clamp(1, job.quotas().limit(QuotaKind::MessagesOut));
     job.invisible_ms = options.invisible_ms;
     job.new_group_starts_from_last = options.new_group_starts_from_last;
     job.connection_id = options.connection_id;
     Ok(job)
 }
 
-/// See [`PopOptions::filter_type_and_expression`].
+/// Compiles the filter of a pop, and reserves its memory. An empty expression matches every
+/// message.
 pub(crate) fn set_filter(
     broker: &BrokerState,
     config: &BrokerConfig,
@@ -97,7 +103,7 @@ pub(crate) fn set_filter(
     Ok(())
 }
 
-/// A pop of this group, after the checks that all requests of this kind have in common.
+/// Runs the checks that all pop-like requests share, and returns a pop with default options.
 pub(crate) fn job(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
@@ -106,76 +112,30 @@ pub(crate) fn job(
     order_attempt_id: Option<Box<str>>,
 ) -> Result<ValidatedPopRequest, RequestError> {
     let group = &*request.group;
-    let topic = &*request.topic;
+    let topic_name = &*request.topic;
+
     on_master(broker)?;
-    let no_permission = |remark: String| RequestError::new(response_code::NO_PERMISSION, remark);
-    if !perm::is_readable(config.broker_permission) {
-        return Err(no_permission(format!(
-            "the broker[{}] pop message is forbidden",
-            broker.node.settings.advertised_ip
-        )));
+    let topic = readable_topic(broker, config, topic_name, queue_id)?;
+    let settings = consuming_group(broker, config, group, topic_name)?;
+
+    // A lite consumer group has no offsets on the parent topic itself.
+    let is_lite_group = topic.is_lite_parent && settings.attributes.contains_key(lite::BIND_TOPIC);
+    if !is_lite_group {
+        broker
+            .metadata
+            .offsets
+            .check_room(config, group, topic_name)?;
     }
-    let known = topic_of(broker, topic)?;
-    if !perm::is_readable(known.config.perm) {
-        return Err(no_permission(format!(
-            "the topic[{topic}] peeking message is forbidden"
-        )));
-    }
-    if queue_id >= known.config.read_queue_nums {
+
+    if PopSourceTopicKind::Retry.topic(group, topic_name).len() > MAX_RETRY_TOPIC_BYTES {
         return Err(RequestError::new(
             response_code::INVALID_PARAMETER,
             format!(
-                "queueId[{queue_id}] is illegal, topic:[{topic}] topicConfig.readQueueNums:[{}]",
-                known.config.read_queue_nums
+                "the names {group} and {topic_name} are too long for a retry topic, which has both in its name and may have {MAX_RETRY_TOPIC_BYTES} characters: consume with pulls, or use shorter names"
             ),
         ));
     }
-    if topic.starts_with(lite::QUEUE_PREFIX) {
-        return Err(no_permission(format!(
-            "{topic} is the queue of a lite topic: consume it with a lite consumer, or with pulls"
-        )));
-    }
-    // Such groups exist without being created, so nobody has checked the name.
-    if store::is_light_queue(group)
-        && let Err(error) = validate_group(group)
-    {
-        let remark =
-            format!("a group that pops needs a name that its retry topic can have: {error}");
-        return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
-    }
-    let settings = broker
-        .metadata
-        .groups
-        .find_or_create(group, config.auto_create_subscription_group)
-        .ok_or_else(|| {
-            RequestError::new(
-                response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
-                format!("subscription group [{group}] does not exist"),
-            )
-        })?;
-    if !settings.consume_enable {
-        return Err(no_permission(format!(
-            "subscription group no permission, {group}"
-        )));
-    }
-    let forbidden = subscription::READ_FORBIDDEN_BIT;
-    if broker.metadata.groups.is_forbidden(group, topic, forbidden) {
-        return Err(no_permission(format!(
-            "the consumer group[{group}] is forbidden for topic[{topic}]"
-        )));
-    }
-    // A group of lite consumers has no offsets on the parent itself.
-    if !known.is_lite_parent || !settings.attributes.contains_key(protocol::lite::BIND_TOPIC) {
-        broker.metadata.offsets.check_room(config, group, topic)?;
-    }
-    if PopSourceTopicKind::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
-        return Err(RequestError::new(
-            response_code::INVALID_PARAMETER,
-            format!(
-                "the names {group} and {topic} are too long for a retry topic, which has both in its name and may have {MAX_RETRY_TOPIC_BYTES} characters: consume with pulls, or use shorter names"
-            ),
-        ));
-    }
+
     if order_attempt_id
         .as_ref()
         .is_some_and(|id| id.len() > MAX_ATTEMPT_ID_BYTES)
@@ -185,9 +145,10 @@ pub(crate) fn job(
             format!("the id of an attempt may have {MAX_ATTEMPT_ID_BYTES} bytes"),
         ));
     }
+
     Ok(ValidatedPopRequest {
         group: group.into(),
-        topic: known,
+        topic,
         queue_id: (queue_id >= 0).then_some(queue_id),
         max_count: MAX_BATCH,
         invisible_ms: 0,
@@ -202,7 +163,90 @@ pub(crate) fn job(
     })
 }
 
-/// Checks that the topic of a pop has lite topics, and the id of the client that wants them.
+fn no_permission(remark: String) -> RequestError {
+    RequestError::new(response_code::NO_PERMISSION, remark)
+}
+
+/// Returns the topic with this name, if messages may be popped from its queue `queue_id`.
+#[inline]
+fn readable_topic(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    name: &str,
+    queue_id: i32,
+) -> Result<Arc<Topic>, RequestError> {
+    if !perm::is_readable(config.broker_permission) {
+        return Err(no_permission(format!(
+            "the broker[{}] pop message is forbidden",
+            broker.node.settings.advertised_ip
+        )));
+    }
+
+    let topic = topic_of(broker, name)?;
+    if !perm::is_readable(topic.config.perm) {
+        return Err(no_permission(format!(
+            "the topic[{name}] peeking message is forbidden"
+        )));
+    }
+
+    if queue_id >= topic.config.read_queue_nums {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!(
+                "queueId[{queue_id}] is illegal, topic:[{name}] topicConfig.readQueueNums:[{}]",
+                topic.config.read_queue_nums
+            ),
+        ));
+    }
+
+    if name.starts_with(lite::QUEUE_PREFIX) {
+        return Err(no_permission(format!(
+            "{name} is the queue of a lite topic: consume it with a lite consumer, or with pulls"
+        )));
+    }
+    Ok(topic)
+}
+
+/// Returns the settings of a group, if it may consume `topic`. Creates a missing group if the
+/// configuration allows that.
+#[inline]
+fn consuming_group(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    group: &str,
+    topic: &str,
+) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
+    // Light queue groups exist without being created, so their names have not been validated.
+    if store::is_light_queue(group)
+        && let Err(error) = validate_group(group)
+    {
+        let remark =
+            format!("a group that pops needs a name that its retry topic can have: {error}");
+        return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
+    }
+
+    let groups = &broker.metadata.groups;
+    let Some(settings) = groups.find_or_create(group, config.auto_create_subscription_group) else {
+        return Err(RequestError::new(
+            response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
+            format!("subscription group [{group}] does not exist"),
+        ));
+    };
+
+    if !settings.consume_enable {
+        return Err(no_permission(format!(
+            "subscription group no permission, {group}"
+        )));
+    }
+    if groups.is_forbidden(group, topic, subscription::READ_FORBIDDEN_BIT) {
+        return Err(no_permission(format!(
+            "the consumer group[{group}] is forbidden for topic[{topic}]"
+        )));
+    }
+    Ok(settings)
+}
+
+/// Checks that the topic of a pop has lite topics, and that the client id has a valid length.
 pub(super) fn check_lite_client(
     job: &ValidatedPopRequest,
     client_id: &str,
@@ -237,6 +281,7 @@ pub(super) fn lite_attributes<'a>(
     })
 }
 
+/// Fails unless this broker is the master.
 pub(crate) fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
     if broker.node.is_master() {
         return Ok(());

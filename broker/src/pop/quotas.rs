@@ -11,8 +11,8 @@ pub(super) fn may_pop(broker: &BrokerState, quotas: RequestQuotaLimiters<'_>) ->
     quotas.is_empty() || quotas.may_poll(broker.node.clock.monotonic())
 }
 
-/// Waits until a pop may read. If that is after `deadline`, it waits until then and gets nothing:
-/// consumers that are refused ask again at once.
+/// Waits until the quotas allow a pop to read. If that would be after `deadline`, waits until the
+/// deadline and returns no messages, because a rejected consumer would retry immediately.
 pub(super) async fn wait_for_pop(
     broker: &BrokerState,
     quotas: RequestQuotaLimiters<'_>,
@@ -22,13 +22,13 @@ pub(super) async fn wait_for_pop(
         return Ok(());
     }
     let _slots = admit_waiting_pop(quotas)?;
-    let left = deadline.saturating_duration_since(Instant::now());
-    let delay = quotas.admit_poll(left, broker.node.clock.monotonic());
-    tokio::time::sleep(delay.unwrap_or(left)).await;
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let delay = quotas.admit_poll(remaining, broker.node.clock.monotonic());
+    tokio::time::sleep(delay.unwrap_or(remaining)).await;
     delay.map(drop).map_err(|_| EmptyPopReason::Nothing)
 }
 
-/// Counts a pop that waits.
+/// Counts a waiting pop towards the quotas for long polls.
 pub(super) fn admit_waiting_pop(
     quotas: RequestQuotaLimiters<'_>,
 ) -> Result<LongPollQuotaPermits, EmptyPopReason> {

@@ -1,10 +1,10 @@
-//! Messages that a consumer did not handle: their properties in the retry topic, and their way from
-//! one retry topic to another when a group changes between pulls and pops.
+//! Retries of messages that a consumer has failed to process: their properties in the retry topic,
+//! and their migration between retry topics when a group switches between pulling and popping.
 //!
-//! Messages that were pulled are retried through `%RETRY%<group>`, those that were popped through a
-//! retry topic for each topic ([`PopSourceTopicKind::Retry`]). A consumer that pulls reads only the
-//! first, one that pops only the second. Without this, a group that changes would leave messages
-//! behind.
+//! Pulled messages are retried through `%RETRY%<group>`, and popped messages through one retry
+//! topic for each topic ([`PopSourceTopicKind::Retry`]). A consumer reads only the kind that
+//! matches its mode, so without the migration a group that switches would leave messages
+//! unconsumed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,16 +24,17 @@ use super::leases::record_at;
 use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of, own_topic};
 use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
-/// A group that has not asked for messages of a topic with pops for this long does not pop them.
+/// A group is no longer considered to pop a topic after this long without a pop request.
 const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Messages that are moved together.
+/// The most messages that are moved together.
 const MAX_BATCH_MESSAGES: usize = 64;
-/// Limit for the wait until moved messages are on disk.
+/// The timeout for flushing moved messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// When a consumer has first popped a message, in ms since 1970 (upstream).
 const FIRST_POP_TIME: &str = "1ST_POP_TIME";
 
-/// Properties of a returned message. The original topic and message id stay, the rest is set again.
+/// The properties of a message that is sent back with the delay level `delay`, or 0 for a dead
+/// letter. The original topic and message id are preserved; `WAIT` and `DELAY` are overwritten.
 pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Vec<u8> {
     let mut properties = with_original_topic(record, record.topic);
     if find_property(&properties, property::ORIGIN_MESSAGE_ID).is_none() {
@@ -44,6 +45,7 @@ pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Ve
             record.message_id().format(&mut buffer).as_bytes(),
         );
     }
+
     if delay == 0 {
         // A dead letter must not enter the light queues of its message again.
         remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
@@ -57,8 +59,8 @@ pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Ve
     properties
 }
 
-/// The properties of a record with its original topic. Only a retry or a dead letter may name
-/// another topic than its own.
+/// The properties of a record, with `topic` as its original topic. A retry or a dead letter keeps
+/// the original topic that it already names; no other message is trusted to name one.
 fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> {
     let mut properties = record.properties.to_vec();
     let was_returned = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
@@ -74,8 +76,9 @@ fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> 
 pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -> Vec<String> {
     let metadata = &broker.metadata;
     let is_shared = |name: &str| {
-        let pulling = &name[RETRY_GROUP_TOPIC_PREFIX.len()..];
-        metadata.groups.find(pulling).is_some() || metadata.is_retry_topic_of_other(name, group)
+        let pulling_group = &name[RETRY_GROUP_TOPIC_PREFIX.len()..];
+        metadata.groups.find(pulling_group).is_some()
+            || metadata.is_retry_topic_of_other(name, group)
     };
     [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
         .iter()
@@ -84,8 +87,8 @@ pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -
         .collect()
 }
 
-/// The topic for a new retry of what a group has popped from `topic`. It is created if it is
-/// missing, which blocks, and belongs to the group from now on.
+/// The retry topic for messages that a group has popped from `topic`. From now on it belongs to the
+/// group. It is created if it is missing, which blocks.
 fn claim_pop_retry_topic(
     broker: &BrokerState,
     group: &str,
@@ -98,24 +101,28 @@ fn claim_pop_retry_topic(
     };
     let name = kind.topic(group, topic);
     let mut retry_topic = own_topic(broker, &name)?;
+
+    // With separate retry queues, the retry topic needs as many queues as the original topic.
     let topics = &broker.metadata.topics;
     if broker.node.config().use_separate_retry_queue
         && let Some(original) = topics.get(topic)
     {
-        let queues = original
+        let queue_count = original
             .config
             .read_queue_nums
             .max(original.config.write_queue_nums);
         // It never shrinks, because its last queues may have retries.
-        if retry_topic.config.read_queue_nums < queues {
+        if retry_topic.config.read_queue_nums < queue_count {
             topics.update([TopicConfig {
-                read_queue_nums: queues,
-                write_queue_nums: queues,
+                read_queue_nums: queue_count,
+                write_queue_nums: queue_count,
                 ..retry_topic.config.clone()
             }])?;
             retry_topic = own_topic(broker, &name)?;
         }
     }
+
+    // An offset in each queue marks the topic as the group's.
     let offsets = &broker.metadata.offsets;
     for id in 0..retry_topic.config.read_queue_nums.max(1) {
         if offsets.query(group, &name, id).is_none() {
@@ -125,7 +132,7 @@ fn claim_pop_retry_topic(
     Ok(retry_topic)
 }
 
-/// Where a message goes that was not acknowledged in time.
+/// Where a message is copied if it was not acknowledged in time.
 pub(super) struct PopRedeliveryTarget {
     pub(super) topic: Arc<Topic>,
     queue_id: i32,
@@ -133,7 +140,7 @@ pub(super) struct PopRedeliveryTarget {
 }
 
 impl PopRedeliveryTarget {
-    /// The copy of the message, which counts one more attempt.
+    /// The copy of the message, with its reconsume count increased by one.
     pub(super) fn copy_of<'a>(
         &'a self,
         record: &MessageRecordView<'a>,
@@ -146,7 +153,8 @@ impl PopRedeliveryTarget {
     }
 }
 
-/// The target for a message that was popped from a queue of `topic`, or of its retry topic.
+/// The target for a message that was popped from a queue of `topic` or of its retry topic: the
+/// retry topic, or the dead-letter topic if the message has run out of retries.
 pub(super) fn redelivery_target(
     broker: &BrokerState,
     settings: &SubscriptionGroupConfig,
@@ -155,14 +163,15 @@ pub(super) fn redelivery_target(
     pop_time: i64,
 ) -> Result<PopRedeliveryTarget, PutError> {
     let group = &settings.group_name;
-    let is_dead = record.reconsume_times >= settings.retry_max_times;
-    let target = if is_dead {
+    let is_dead_letter = record.reconsume_times >= settings.retry_max_times;
+    let target = if is_dead_letter {
         dead_letter_topic(broker, group)?
     } else {
         claim_pop_retry_topic(broker, group, topic)?
     };
-    let properties = returned_properties(record, topic, pop_time, is_dead);
-    let keeps_queue = !is_dead
+
+    let properties = returned_properties(record, topic, pop_time, is_dead_letter);
+    let keeps_queue = !is_dead_letter
         && broker.node.config().use_separate_retry_queue
         && queue_id < target.config.read_queue_nums;
     Ok(PopRedeliveryTarget {
@@ -172,20 +181,22 @@ pub(super) fn redelivery_target(
     })
 }
 
+/// The properties of the copy of a popped message in its retry topic or dead-letter topic.
 fn returned_properties(
     record: &MessageRecordView<'_>,
     topic: &str,
     pop_time: i64,
-    is_dead: bool,
+    is_dead_letter: bool,
 ) -> Vec<u8> {
     let mut properties = with_original_topic(record, topic.as_bytes());
     if find_property(&properties, FIRST_POP_TIME).is_none() {
         let time = pop_time.to_string();
         set_property(&mut properties, FIRST_POP_TIME, time.as_bytes());
     }
-    if !is_dead {
+    if !is_dead_letter {
         return properties;
     }
+
     let returned = MessageRecordView {
         properties: &properties,
         ..*record
@@ -193,43 +204,48 @@ fn returned_properties(
     retry_properties(&returned, 0)
 }
 
-/// Moves retries of groups that have changed between pulls and pops. `since` is when this broker
-/// became master.
-pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
+/// Moves the retries of groups that have switched between pulling and popping. `became_master_at`
+/// is when this broker became master.
+pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Duration) {
     let now = broker.node.clock.monotonic();
-    let pops = |topic_leases: &GroupTopicPopLeases| {
-        let asked = topic_leases
+    let was_popped_recently = |topic_leases: &GroupTopicPopLeases| {
+        let last_pop_at = topic_leases
             .lock()
             .and_then(|lease_queues| lease_queues.last_pop_at);
-        asked.is_some_and(|asked| now.saturating_sub(asked) < POP_IDLE_TIMEOUT)
+        last_pop_at.is_some_and(|time| now.saturating_sub(time) < POP_IDLE_TIMEOUT)
     };
-    for topic_leases in broker.pop_leases.all().iter().filter(|one| pops(one)) {
-        migrate_to_pop(broker, topic_leases);
+
+    for topic_leases in broker.pop_leases.all() {
+        if was_popped_recently(&topic_leases) {
+            migrate_to_pop(broker, &topic_leases);
+        }
     }
-    // Consumers that popped before this broker became master have to ask first.
-    if now.saturating_sub(since) < POP_IDLE_TIMEOUT {
+
+    // A new master knows of no earlier pops, so it first gives popping consumers time to show up.
+    if now.saturating_sub(became_master_at) < POP_IDLE_TIMEOUT {
         return;
     }
+
     for (group, members) in broker.clients.consumers.all() {
-        let for_pulls = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
-        if members.subscription(&for_pulls).is_none() {
+        let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+        if members.subscription(&pull_retry_topic).is_none() {
             continue;
         }
+
         for topic in members.subscriptions().into_keys() {
             let is_popping = || {
-                broker
-                    .pop_leases
-                    .find(&group, &topic)
-                    .is_some_and(|one| pops(&one))
+                let topic_leases = broker.pop_leases.find(&group, &topic);
+                topic_leases.is_some_and(|topic_leases| was_popped_recently(&topic_leases))
             };
             if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) || is_popping() {
                 continue;
             }
+
             for source in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
-                let stored = source.topic(&group, &topic);
-                // Java's client of 5.x pulls from this topic itself if its broker assigns queues
-                // (400).
-                if members.subscription(&stored).is_none() {
+                let pop_retry_topic = source.topic(&group, &topic);
+                // The Java client 5.x pulls from this topic itself if the broker assigns its queues
+                // (request code 400).
+                if members.subscription(&pop_retry_topic).is_none() {
                     migrate_to_pull(broker, &group, &topic, source);
                 }
             }
@@ -237,30 +253,34 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
     }
 }
 
-/// Moves what a group has left in its retry topic for pops to the one that it pulls from.
+/// Moves a group's remaining messages from a pop retry topic to its pull retry topic.
 fn migrate_to_pull(
     broker: &Arc<BrokerState>,
     group: &str,
     topic: &str,
     topic_kind: PopSourceTopicKind,
 ) {
-    let stored = topic_kind.topic(group, topic);
-    let from = broker.metadata.topics.get(&stored);
-    let Some(from) = from.filter(|_| broker.metadata.owns_pop_retry_topic(&stored, group)) else {
+    let source_name = topic_kind.topic(group, topic);
+    let Some(source) = broker.metadata.topics.get(&source_name) else {
         return;
     };
+    if !broker.metadata.owns_pop_retry_topic(&source_name, group) {
+        return;
+    }
+
     let target = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
-    for id in 0..from.config.read_queue_nums {
+    for id in 0..source.config.read_queue_nums {
         let queue = PopTopicKindAndQueueId { topic_kind, id };
-        let next = || {
+        let next_pop_offset = || {
             let topic_leases = broker.pop_leases.find(group, topic)?;
             let lease_queues = topic_leases.lock()?;
             Some(lease_queues.queues.get(&queue)?.next_pop_offset())
         };
-        let moved = move_all(broker, group, &from, id, next(), |_| {
+        let new_offset = move_all(broker, group, &source, id, next_pop_offset(), |_| {
             Ok((own_topic(broker, &target)?, topic.to_owned()))
         });
-        if let Some(next) = moved
+
+        if let Some(next) = new_offset
             && let Some(topic_leases) = broker.pop_leases.find(group, topic)
             && let Some(mut lease_queues) = topic_leases.lock()
             && let Some(leases) = lease_queues.queues.get_mut(&queue)
@@ -270,23 +290,24 @@ fn migrate_to_pull(
     }
 }
 
-/// Moves what a group has left in the retry topic for pulls to those that it pops from.
+/// Moves a group's remaining messages from its pull retry topic to its pop retry topics.
 fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases) {
     let group = &*topic_leases.group;
-    let stored = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+    let source_name = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let members = broker.clients.consumers.group(group);
-    if members.is_some_and(|members| members.subscription(&stored).is_some())
-        || broker.metadata.is_retry_topic_of_other(&stored, group)
-    {
+    let is_still_pulled =
+        members.is_some_and(|members| members.subscription(&source_name).is_some());
+    if is_still_pulled || broker.metadata.is_retry_topic_of_other(&source_name, group) {
         return;
     }
-    let Some(from) = broker.metadata.topics.get(&stored) else {
+    let Some(source) = broker.metadata.topics.get(&source_name) else {
         return;
     };
-    for queue_id in 0..from.config.read_queue_nums {
-        move_all(broker, group, &from, queue_id, None, |record| {
-            let topic = record.property(property::RETRY_TOPIC);
-            let topic = topic
+
+    for queue_id in 0..source.config.read_queue_nums {
+        move_all(broker, group, &source, queue_id, None, |record| {
+            let topic = record
+                .property(property::RETRY_TOPIC)
                 .and_then(|topic| std::str::from_utf8(topic).ok())
                 .unwrap_or(&topic_leases.topic);
             let target = if may_have_pop_retry_topic(broker, group, topic) {
@@ -299,75 +320,84 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases)
     }
 }
 
-/// Whether the group pops this topic, or could begin to. The name may come from a client.
+/// Whether the group pops this topic, or could begin to. The topic name may come from a client, so
+/// it is not trusted.
 fn may_have_pop_retry_topic(broker: &BrokerState, group: &str, topic: &str) -> bool {
     let metadata = &broker.metadata;
     let config = broker.node.config();
-    broker.pop_leases.find(group, topic).is_some()
-        || metadata.topics.get(topic).is_some()
-            && metadata.offsets.check_room(&config, group, topic).is_ok()
-            && PopSourceTopicKind::Retry.topic(group, topic).len() <= MAX_RETRY_TOPIC_BYTES
+    if broker.pop_leases.find(group, topic).is_some() {
+        return true;
+    }
+
+    metadata.topics.get(topic).is_some()
+        && metadata.offsets.check_room(&config, group, topic).is_ok()
+        && PopSourceTopicKind::Retry.topic(group, topic).len() <= MAX_RETRY_TOPIC_BYTES
 }
 
-/// It is created if it is missing, which blocks.
+/// The group's dead-letter topic. It is created if it is missing, which blocks.
 fn dead_letter_topic(broker: &BrokerState, group: &str) -> Result<Arc<Topic>, PutError> {
     own_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))
 }
 
-/// Moves all messages behind the group's offset, or behind `next`, and commits the new offset.
-/// `target` returns the topic to which a message goes, and its original topic. Returns the new
-/// offset if something was moved.
+/// Moves all messages of a queue, starting at `next` or else at the group's offset, and commits the
+/// new offset. `target` returns a message's destination topic and the name of its original topic.
+/// Returns the new offset if anything was moved.
 fn move_all(
     broker: &Arc<BrokerState>,
     group: &str,
-    from: &Topic,
+    source: &Topic,
     queue_id: i32,
     next: Option<i64>,
     target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Option<i64> {
     let store = &broker.store;
     let offsets = &broker.metadata.offsets;
-    let name = from.name();
+    let name = source.name();
     let (min, max) = store.offset_range(name, queue_id).ok()?;
     let committed = offsets.query(group, name, queue_id);
-    let first = next.or(committed).unwrap_or(min).max(min);
-    let mut at = first;
-    while at < max {
-        let end = max.min(at + i64::try_from(MAX_BATCH_MESSAGES).unwrap_or(1));
-        let records: Result<Vec<Bytes>, _> = (at..end)
+    let first_offset = next.or(committed).unwrap_or(min).max(min);
+
+    let mut cursor = first_offset;
+    while cursor < max {
+        let batch_end = max.min(cursor + i64::try_from(MAX_BATCH_MESSAGES).unwrap_or(1));
+        let records: Result<Vec<Bytes>, _> = (cursor..batch_end)
             .filter_map(|offset| record_at(broker, name, queue_id, offset).transpose())
             .collect();
         let Ok(records) = records else { break };
+
         if let Err(error) = copy(broker, &records, &target) {
-            tracing::warn!(group, topic = name, %error, "retries of a group that has changed between pulls and pops are moved later");
+            tracing::warn!(group, topic = name, %error, "cannot move the retries of a group that has switched between pulling and popping; will try again");
             break;
         }
-        at = end;
-        offsets.advance(group, name, queue_id, at);
+        cursor = batch_end;
+        offsets.advance(group, name, queue_id, cursor);
     }
-    if at > first {
+
+    if cursor > first_offset {
         tracing::info!(
             group,
             topic = name,
-            messages = at - first,
+            messages = cursor - first_offset,
             "moved retries, because the group has changed between pulls and pops"
         );
     }
-    (at > first).then_some(at)
+    (cursor > first_offset).then_some(cursor)
 }
 
-/// Returns when the copies are on disk, so that the offset may be committed.
+/// Copies records to their targets, and waits until the copies are flushed, so that the offset may
+/// be committed.
 fn copy(
     broker: &Arc<BrokerState>,
     records: &[Bytes],
     target: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Result<(), PutError> {
     let epoch = broker.pending_send_acks.epoch();
-    let mut end = 0;
+    let mut log_end = 0;
     for bytes in records {
         let Ok(record) = MessageRecordView::parse(bytes) else {
             continue;
         };
+
         let (topic, original) = target(&record)?;
         let mut properties = with_original_topic(&record, original.as_bytes());
         if topic.name().starts_with(DLQ_GROUP_TOPIC_PREFIX) {
@@ -375,10 +405,12 @@ fn copy(
         }
         let properties = String::from_utf8_lossy(&properties);
         let message = copy_of(&record, &topic, &properties);
-        end = append_inner(broker, &[message])?.end_phy_offset;
+        log_end = append_inner(broker, &[message])?.end_phy_offset;
     }
-    let is_safe = broker.wait_written(end, epoch) && broker.store.wait_flushed(end, FLUSH_TIMEOUT);
-    if is_safe {
+
+    let is_durable =
+        broker.wait_written(log_end, epoch) && broker.store.wait_flushed(log_end, FLUSH_TIMEOUT);
+    if is_durable {
         Ok(())
     } else {
         Err(PutError::Busy("the log was not flushed in time"))

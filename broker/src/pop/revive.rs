@@ -1,8 +1,9 @@
-//! The work of a master for popped messages. One thread restores the leases from the log, and
-//! copies messages whose lease has ended to the group's retry topic, or after too many attempts to
-//! its dead-letter topic (upstream `PopReviveService`).
+//! The master's background work for popped messages. One thread restores the leases from the log.
+//! It also copies messages whose lease has expired to the group's retry topic, or to its
+//! dead-letter topic after too many attempts (upstream `PopReviveService`).
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,41 +26,42 @@ use super::leases::{self, InvisibleTimeChange, record_at};
 use super::retries::{self, PopRedeliveryTarget, redelivery_target};
 use crate::append::inner::{append_inner, of_broker, own_topic};
 
-/// The consumer group whose offset says from where the leases must be read.
+/// The consumer group whose offset marks where a new master must begin to read the lease topic.
 const GROUP: &str = "CID_RMQ_SYS_LEASES";
-/// Interval of the periodic work: offsets, moved retries, summaries.
+/// The interval of the periodic work: committing offsets, migrating retries and writing summaries.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
-/// The clock may be set, so the thread looks at it again after this time.
+/// The longest sleep while a lease is pending, because the wall clock may be adjusted.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// While copies are not on disk, the thread looks again after this many ms.
+/// How often the thread checks whether copies have become durable, in ms.
 const FLUSH_POLL_INTERVAL_MS: i64 = 100;
-/// Limit for the wait until the log is on disk; then the thread looks whether it must stop.
+/// The timeout of one wait for a flush, after which the thread checks whether it must stop.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Messages and bytes that are copied together.
+/// The most messages that are copied together.
 const MAX_BATCH_MESSAGES: usize = 64;
+/// The size at which a batch of copies is full.
 const MAX_BYTES: usize = 1 << 20;
 /// Number of records that are read together.
-const UNITS: usize = 1_024;
-/// After this many records, and more than four for each lease, all leases are stored again. So a
-/// new master has little to read.
+const RECORDS_PER_READ: usize = 1_024;
+/// A summary of all leases is stored once the lease topic has more uncommitted records than this,
+/// and more than four for each batch on lease. It keeps the part that a new master must read short.
 const SUMMARY_AFTER: i64 = 20_000;
-/// Size of a record of such a summary.
+/// The size at which a summary record is full.
 const SUMMARY_BYTES: usize = 256 * 1024;
-/// With more batches on lease than this, nothing more is handed out. They need about 200 MB.
+/// With more batches on lease than this, nothing more is delivered. They need about 200 MB.
 const MAX_BATCHES: usize = 2_000_000;
-/// What a group has popped is forgotten after this time without leases.
+/// A group's entry for a topic is removed if it has no leases and has not popped for this long.
 const FORGET_AFTER: Duration = Duration::from_mins(10);
 /// A message that cannot be copied stays on lease for this time.
-const NOT_COPIED: i64 = 600_000;
+const COPY_RETRY_DELAY_MS: i64 = 600_000;
 /// A message that cannot be read stays on lease for this time.
 const READ_RETRY_DELAY_MS: i64 = 10_000;
 /// The holders of leases have this time to find a new master, in ms. Clients update their route
 /// every 30 s.
 const HOLDER_GRACE_MS: i64 = 60_000;
 
-/// See the description of this file.
+/// The service that restores leases and redelivers expired messages; see the module documentation.
 pub(crate) struct PopReviveService {
     state: Arc<BrokerState>,
 }
@@ -67,8 +69,9 @@ pub(crate) struct PopReviveService {
 /// The running service.
 struct RunningPopReviveService {
     service: PopReviveService,
-    /// When this broker became master, and when the periodic work was last done.
+    /// When this broker became master.
     became_master_at: Duration,
+    /// When the periodic work was last done.
     last_cleanup_at: Duration,
     progress: ReviveOffsetCommitState,
 }
@@ -88,30 +91,33 @@ impl Service for RunningPopReviveService {
             ..
         } = &**state;
         let clock = &node.clock;
+
         if !leases.is_loaded() {
-            // First wait until everything that was received from the previous master is in its
-            // queues, and on disk. Otherwise a power cut could lose copies of messages whose
-            // offsets are committed soon.
+            // First wait until everything from the previous master is dispatched to its queues and
+            // flushed. Otherwise a power failure could lose the copies of messages whose offsets
+            // are about to be committed.
             let end = store.appended_offset();
-            let is_complete =
+            let is_flushed =
                 state.wait_written(end, acks.epoch()) && store.wait_flushed(end, FLUSH_TIMEOUT);
-            if !is_complete || !self.service.read(&mut self.progress) {
+            if !is_flushed || !self.service.load_leases(&mut self.progress) {
                 return ServiceNextStepSchedule::Retry(RETRY_AFTER);
             }
         }
+
         if clock.monotonic().saturating_sub(self.last_cleanup_at) >= HOUSEKEEPING_INTERVAL {
             self.last_cleanup_at = clock.monotonic();
             self.service.housekeep(&mut self.progress);
             checkpoints::finish(state, leases.signal());
             retries::migrate_retries(state, self.became_master_at);
         }
+
         let now = clock.now_ms();
         match leases.next_expiry(|| self.service.revive(now)) {
             i64::MAX => ServiceNextStepSchedule::After(HOUSEKEEPING_INTERVAL),
-            next => {
-                let rest = u64::try_from(next - now).unwrap_or(0);
+            next_expiry_ms => {
+                let remaining_ms = u64::try_from(next_expiry_ms - now).unwrap_or(0);
                 ServiceNextStepSchedule::After(
-                    Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL),
+                    Duration::from_millis(remaining_ms).min(CLOCK_CHECK_INTERVAL),
                 )
             }
         }
@@ -123,16 +129,19 @@ impl Service for RunningPopReviveService {
     }
 }
 
-/// From where the leases must be read.
+/// The progress of the offset from which a new master must read the lease topic.
 #[derive(Default)]
 struct ReviveOffsetCommitState {
     committed_offset: i64,
-    /// The next offset, and the position up to which the log must be safe before it is committed.
+    /// The next offset to commit, and the position up to which the log must be durable before that.
     pending_offset_and_log_end: Option<(i64, u64)>,
 }
 
-/// Messages of one batch whose lease has ended.
+/// The queue, the batch and the offsets of messages whose lease has expired.
 type ExpiredPopBatch = (PopTopicKindAndQueueId, PopBatchId, Vec<i64>);
+
+/// The queue, the batch and the offset of one message whose lease has expired.
+type ExpiredMessage = (PopTopicKindAndQueueId, PopBatchId, i64);
 
 impl PopReviveService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
@@ -155,25 +164,59 @@ impl PopReviveService {
         self.state.pop_leases.signal().is_stopped()
     }
 
-    /// Restores the leases from the log. Returns false if that was interrupted, or a read has
+    /// Restores the leases from the log. Returns false if it was interrupted, or if a read has
     /// failed.
-    fn read(&self, progress: &mut ReviveOffsetCommitState) -> bool {
+    fn load_leases(&self, progress: &mut ReviveOffsetCommitState) -> bool {
         let BrokerState {
             store,
             metadata,
-            pop_leases: leases,
+            pop_leases: lease_table,
             ..
         } = &*self.state;
         let offsets = &metadata.offsets;
-        let generation = leases.invalidate();
+        let generation = lease_table.invalidate();
+
         let min = store.min_offset(LEASE_TOPIC, 0);
         let max = store.max_offset(LEASE_TOPIC, 0);
-        let begin = offsets
-            .query(GROUP, LEASE_TOPIC, 0)
-            .unwrap_or(min)
-            .min(max)
-            .max(min);
-        let mut reading = PopLeaseTableLoader::default();
+        let committed = offsets.query(GROUP, LEASE_TOPIC, 0);
+        let begin = committed.unwrap_or(min).min(max).max(min);
+        let mut loader = PopLeaseTableLoader::default();
+        let Some(end) = self.replay_records(&mut loader, begin..max) else {
+            return false;
+        };
+
+        // Reconcile the leases with the committed offsets and with the ends of the queues.
+        for (group, topic, id, leases) in loader.queues() {
+            let stored_topic = id.topic_kind.topic(group, topic);
+            // This also corrects an offset that lies beyond the end of the queue.
+            let Ok((_, queue_end)) = store.offset_range(&stored_topic, id.id) else {
+                return false;
+            };
+            leases.skip_to(offsets.query(group, &stored_topic, id.id).unwrap_or(0));
+            leases.truncate(queue_end);
+            offsets.advance(group, &stored_topic, id.id, leases.committable_offset());
+        }
+
+        *progress = ReviveOffsetCommitState {
+            committed_offset: begin,
+            pending_offset_and_log_end: None,
+        };
+        let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
+        let is_read = !self.is_stopped() && lease_table.replace(loader, generation, held_until);
+        if is_read {
+            self.state
+                .lite_subscriptions
+                .mark_all_ready(|_| true, &self.state.suspended_polls);
+        }
+        tracing::debug!(records = end - begin, is_read, "read the leases");
+        is_read
+    }
+
+    /// Feeds a range of the lease topic to `loader`. Returns the offset at which it has stopped, or
+    /// `None` if a read has failed.
+    fn replay_records(&self, loader: &mut PopLeaseTableLoader, offsets: Range<i64>) -> Option<i64> {
+        let store = &self.state.store;
+
         // A record that is older than the first message of its queue is about messages that are
         // gone: they have expired, or the topic was deleted and perhaps created again.
         let mut queue_starts = HashMap::new();
@@ -184,196 +227,210 @@ impl PopReviveService {
                 .as_ref()
                 .is_ok_and(|units| units.first().is_some_and(|(start, ..)| *start < position))
         };
-        let mut next = begin;
-        while next < max && !self.is_stopped() {
-            let Ok(units) = store.query_consume_queue(LEASE_TOPIC, 0, next, UNITS) else {
-                return false;
-            };
+
+        let mut next = offsets.start;
+        while next < offsets.end && !self.is_stopped() {
+            let units = store
+                .query_consume_queue(LEASE_TOPIC, 0, next, RECORDS_PER_READ)
+                .ok()?;
             if units.is_empty() {
                 break;
             }
             next += i64::try_from(units.len()).unwrap_or(i64::MAX);
-            let place = |(at, size, _): &(i64, i32, i64)| (at.unsigned_abs(), size.unsigned_abs());
-            let places: Vec<(u64, u32)> = units.iter().map(place).collect();
+
+            let locations: Vec<(u64, u32)> = units
+                .iter()
+                .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs()))
+                .collect();
             let mut bytes = Vec::new();
-            let Ok(records) = store.read_records(&places, &mut bytes) else {
-                return false;
-            };
-            for record in records.into_iter().flatten() {
-                let record = MessageRecordView::parse(&bytes[record]);
-                let read = record.map(|record| {
-                    reading.record(record.body, |group, topic, id| {
+            let byte_ranges = store.read_records(&locations, &mut bytes).ok()?;
+
+            for range in byte_ranges.into_iter().flatten() {
+                let is_readable = MessageRecordView::parse(&bytes[range]).is_ok_and(|record| {
+                    let result = loader.record(record.body, |group, topic, id| {
                         applies(record.physical_offset, group, topic, id)
-                    })
+                    });
+                    result.is_ok()
                 });
-                if !matches!(read, Ok(Ok(()))) {
+                if !is_readable {
                     tracing::warn!(
-                        "a record of leases cannot be read; its messages may come twice"
+                        "a record of leases cannot be read; its messages may be delivered twice"
                     );
                 }
             }
         }
-        if queue_starts.values().any(Result::is_err) {
-            return false;
-        }
-        for (group, topic, id, leases) in reading.queues() {
-            let stored = id.topic_kind.topic(group, topic);
-            // This also corrects an offset that lies beyond the end of the queue.
-            let Ok((_, end)) = store.offset_range(&stored, id.id) else {
-                return false;
-            };
-            leases.skip_to(offsets.query(group, &stored, id.id).unwrap_or(0));
-            leases.truncate(end);
-            offsets.advance(group, &stored, id.id, leases.committable_offset());
-        }
-        *progress = ReviveOffsetCommitState {
-            committed_offset: begin,
-            pending_offset_and_log_end: None,
-        };
-        let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
-        let is_read = !self.is_stopped() && leases.replace(reading, generation, held_until);
-        if is_read {
-            self.state
-                .lite_subscriptions
-                .mark_all_ready(|_| true, &self.state.suspended_polls);
-        }
-        tracing::debug!(records = next - begin, is_read, "read the leases");
-        is_read
+
+        let has_failed_read = queue_starts.values().any(Result::is_err);
+        (!has_failed_read).then_some(next)
     }
 
-    /// Copies the messages whose lease has ended. Returns when the next one ends.
+    /// Copies the messages whose lease has expired. Returns when it must run again, in ms since
+    /// 1970; `i64::MAX` if nothing is pending.
     fn revive(&self, now: i64) -> i64 {
-        let mut next = i64::MAX;
+        let mut next_run_ms = i64::MAX;
         for topic_leases in self.state.pop_leases.all() {
+            // Each pass copies a limited number of messages, so repeat until none is left.
             loop {
                 let Some(mut lease_queues) = topic_leases.lock() else {
                     break;
                 };
                 if self.commit_durable(&topic_leases, &mut lease_queues) {
-                    next = next.min(now + FLUSH_POLL_INTERVAL_MS);
+                    next_run_ms = next_run_ms.min(now + FLUSH_POLL_INTERVAL_MS);
                 }
-                let (ended, is_free, due) = expired(&mut lease_queues, now);
+                let scan = scan_for_expired(&mut lease_queues, now);
                 drop(lease_queues);
-                if is_free {
+
+                if scan.unblocks_ordered_queue {
                     let GroupTopicPopLeases { topic, group, .. } = &*topic_leases;
                     self.state.wake_consumers(topic, group);
                 }
-                if ended.is_empty() {
-                    next = next.min(due);
+                if scan.batches.is_empty() {
+                    next_run_ms = next_run_ms.min(scan.next_expiry_ms);
                     break;
                 }
-                let redelivery = ExpiredPopReviver {
+
+                let reviver = ExpiredPopReviver {
                     broker: &self.state,
                     topic_leases: &topic_leases,
                     orderly_reconsume_times: 0,
                 };
-                if let Err(error) = redelivery.run(&ended) {
+                if let Err(error) = reviver.run(&scan.batches) {
                     tracing::warn!(
                         group = &*topic_leases.group,
                         topic = &*topic_leases.topic,
                         %error,
-                        "messages that were not acknowledged in time are handed out later"
+                        "cannot yet redeliver messages that were not acknowledged in time; will try again"
                     );
-                    next = next.min(now + i64::try_from(RETRY_AFTER.as_millis()).unwrap_or(1));
+                    next_run_ms =
+                        next_run_ms.min(now + i64::try_from(RETRY_AFTER.as_millis()).unwrap_or(1));
                     break;
                 }
+
                 if self.is_stopped() {
-                    return next;
+                    return next_run_ms;
                 }
             }
         }
-        next
+        next_run_ms
     }
 
-    /// Commits offsets behind messages whose copies are safe now. Returns whether others are not.
+    /// Commits the offsets past messages whose copies have become durable. Returns whether other
+    /// copies are not durable yet.
     fn commit_durable(
         &self,
         topic_leases: &GroupTopicPopLeases,
         lease_queues: &mut GroupTopicPopLeasesInner,
     ) -> bool {
         let store = &self.state.store;
-        let safe = store.flushed_offset().min(store.confirm_offset());
+        let durable_end = store.flushed_offset().min(store.confirm_offset());
         let GroupTopicPopLeases { group, topic, .. } = topic_leases;
-        let mut is_open = false;
+
+        let mut has_pending_copies = false;
         for (id, leases) in &mut lease_queues.queues {
             if leases.has_moved() {
-                leases.mark_durable(safe);
+                leases.mark_durable(durable_end);
                 leases::commit(&self.state, group, topic, *id, leases);
-                is_open |= leases.has_moved();
+                has_pending_copies |= leases.has_moved();
             }
         }
-        is_open
+        has_pending_copies
     }
 
-    /// Commits offsets, forgets groups without leases, and decides from where a new master must
-    /// read the leases.
+    /// Commits offsets, removes idle groups and lite clients, and advances the offset from which a
+    /// new master must read the leases.
     fn housekeep(&self, progress: &mut ReviveOffsetCommitState) {
         let BrokerState {
             store,
             metadata,
             node,
-            pop_leases: leases,
+            pop_leases: lease_table,
             ..
         } = &*self.state;
-        let safe = store.flushed_offset().min(store.confirm_offset());
-        // The end is read first: leases in later records are read again in any case.
-        let end = store.max_offset(LEASE_TOPIC, 0);
-        let log = store.appended_offset();
-        let now = node.clock.monotonic();
-        let mut batches = 0;
-        for topic_leases in leases.all() {
-            let Some(mut lease_queues) = topic_leases.lock() else {
-                continue;
-            };
-            let GroupTopicPopLeases { group, topic, .. } = &*topic_leases;
-            for (id, leases) in &mut lease_queues.queues {
-                // This also commits what was skipped because no consumer wants it.
-                leases::commit(&self.state, group, topic, *id, leases);
-                batches += leases.batches() + usize::from(leases.has_moved());
-            }
-            drop(lease_queues);
-            leases.remove_if(&topic_leases, |lease_queues| {
-                let asked = lease_queues.last_pop_at.unwrap_or_default();
-                let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
-                lease_queues.is_idle() && (is_lite || now.saturating_sub(asked) > FORGET_AFTER)
-            });
-        }
-        let timeout = node.config().lite_subscription_check_timeout_mills;
-        let timeout = Duration::from_millis(timeout.unsigned_abs());
+
+        // Read these positions before the table is examined. Leases that are added meanwhile are in
+        // later records, which a new master reads in any case.
+        let durable_end = store.flushed_offset().min(store.confirm_offset());
+        let lease_topic_end = store.max_offset(LEASE_TOPIC, 0);
+        let log_end = store.appended_offset();
+        let batches = self.commit_and_prune();
+
+        let timeout_ms = node.config().lite_subscription_check_timeout_mills;
+        let timeout = Duration::from_millis(timeout_ms.unsigned_abs());
         self.state
             .lite_subscriptions
             .remove_clients(|_, idle| idle > timeout);
-        if batches > MAX_BATCHES && !leases.is_full() {
+
+        let is_full = batches > MAX_BATCHES;
+        if is_full && !lease_table.is_full() {
             tracing::warn!(
                 batches,
                 "consumers have popped too many messages without acknowledging them; they get no more until they do"
             );
         }
-        leases.set_full(batches > MAX_BATCHES);
-        leases.forget_unclaimed(node.clock.now_ms());
-        if let Some((offset, _)) = progress
-            .pending_offset_and_log_end
-            .take_if(|(_, log)| *log <= safe)
+        lease_table.set_full(is_full);
+        lease_table.forget_unclaimed(node.clock.now_ms());
+
+        // Commit the offset that an earlier round has proposed, once the log is durable up to
+        // there.
+        let pending = &mut progress.pending_offset_and_log_end;
+        if let Some((offset, _)) = pending.take_if(|(_, required_end)| *required_end <= durable_end)
         {
             metadata.offsets.commit(GROUP, LEASE_TOPIC, 0, offset);
             progress.committed_offset = offset;
         }
-        let records = end - progress.committed_offset;
-        if progress.pending_offset_and_log_end.is_some() || records <= 0 {
+        let uncommitted_records = lease_topic_end - progress.committed_offset;
+        if pending.is_some() || uncommitted_records <= 0 {
             return;
         }
-        let many = i64::try_from(batches).unwrap_or(i64::MAX);
+
+        // Propose the next offset: the end if no leases are left, or else the start of a new
+        // summary.
+        let batch_count = i64::try_from(batches).unwrap_or(i64::MAX);
         if batches == 0 {
-            progress.pending_offset_and_log_end = Some((end, log));
-        } else if records > SUMMARY_AFTER.max(many.saturating_mul(4)) {
+            *pending = Some((lease_topic_end, log_end));
+        } else if uncommitted_records > SUMMARY_AFTER.max(batch_count.saturating_mul(4)) {
             match self.summarize() {
-                Ok(proposed) => progress.pending_offset_and_log_end = proposed,
-                Err(error) => tracing::debug!(%error, "the leases are stored again later"),
+                Ok(proposal) => *pending = proposal,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot store a summary of the leases; will try again")
+                }
             }
         }
     }
 
-    /// Stores all leases again. Returns the offset of the first record and the end of the last one.
+    /// Commits the offsets of all popped queues, and removes idle entries from the lease table.
+    /// Returns the number of batches on lease, plus one for each queue whose copies are not durable
+    /// yet.
+    fn commit_and_prune(&self) -> usize {
+        let lease_table = &self.state.pop_leases;
+        let now = self.state.node.clock.monotonic();
+
+        let mut batches = 0;
+        for topic_leases in lease_table.all() {
+            let Some(mut lease_queues) = topic_leases.lock() else {
+                continue;
+            };
+            let GroupTopicPopLeases { group, topic, .. } = &*topic_leases;
+            for (id, leases) in &mut lease_queues.queues {
+                // This also commits past messages that were skipped because no filter matches them.
+                leases::commit(&self.state, group, topic, *id, leases);
+                batches += leases.batches() + usize::from(leases.has_moved());
+            }
+            drop(lease_queues);
+
+            lease_table.remove_if(&topic_leases, |lease_queues| {
+                let last_pop_at = lease_queues.last_pop_at.unwrap_or_default();
+                let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
+                lease_queues.is_idle()
+                    && (is_lite || now.saturating_sub(last_pop_at) > FORGET_AFTER)
+            });
+        }
+        batches
+    }
+
+    /// Stores a summary of all leases, which makes the earlier records unnecessary. Returns the
+    /// queue offset of its first record and the log position after its last one, or `None` if there
+    /// is no complete summary.
     fn summarize(&self) -> Result<Option<(i64, u64)>, PutError> {
         let mut summary: Option<(i64, u64)> = None;
         for topic_leases in self.state.pop_leases.all() {
@@ -382,30 +439,33 @@ impl PopReviveService {
             let Some(lease_queues) = topic_leases.lock() else {
                 return Ok(None);
             };
-            let mut writer = PopLeaseRecordEncoder::default();
-            let mut append = |writer: &mut PopLeaseRecordEncoder| {
-                if let Some(appended) = leases::store(&self.state, writer)? {
+
+            let mut encoder = PopLeaseRecordEncoder::default();
+            let mut append = |encoder: &mut PopLeaseRecordEncoder| {
+                if let Some(appended) = leases::store(&self.state, encoder)? {
                     let first = summary.map_or(appended.queue_offset, |(first, _)| first);
                     summary = Some((first, appended.end_phy_offset));
                 }
                 Ok::<(), PutError>(())
             };
+
             for (id, leases) in &lease_queues.queues {
                 for change in leases.summary() {
-                    writer.push(&topic_leases.group, &topic_leases.topic, *id, &change);
-                    if writer.body().len() >= SUMMARY_BYTES {
-                        append(&mut writer)?;
+                    encoder.push(&topic_leases.group, &topic_leases.topic, *id, &change);
+                    if encoder.body().len() >= SUMMARY_BYTES {
+                        append(&mut encoder)?;
                     }
                 }
             }
-            append(&mut writer)?;
+            append(&mut encoder)?;
         }
+
         self.state.store.drive();
         Ok(summary)
     }
 }
 
-/// Moves messages whose lease has ended to the group's retry topic or dead-letter topic.
+/// Moves messages whose lease has expired to the group's retry topic or dead-letter topic.
 pub(super) struct ExpiredPopReviver<'a> {
     pub(super) broker: &'a BrokerState,
     pub(super) topic_leases: &'a GroupTopicPopLeases,
@@ -414,60 +474,60 @@ pub(super) struct ExpiredPopReviver<'a> {
 }
 
 impl ExpiredPopReviver<'_> {
-    /// Blocks until the copies are written. Messages that cannot be read are postponed, and reported
-    /// as an error after the others are copied.
-    pub(super) fn run(&self, ended: &[ExpiredPopBatch]) -> Result<(), PutError> {
+    /// Copies the messages of these batches, and blocks until the copies are written. Messages that
+    /// cannot be read are postponed, and reported as an error after the others are copied.
+    pub(super) fn run(&self, batches: &[ExpiredPopBatch]) -> Result<(), PutError> {
         let broker = self.broker;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
         let settings = broker.metadata.groups.find(group);
-        let mut found = Vec::new();
-        let mut gone = Vec::new();
-        let mut bytes = 0;
+
+        let mut readable = Vec::new();
+        let mut missing = Vec::new();
+        let mut total_bytes = 0;
         let mut read_result = Ok(());
-        'read: for (queue, batch, offsets) in ended {
-            let stored = queue.topic_kind.topic(group, topic);
+        'read: for (queue, batch, offsets) in batches {
+            let stored_topic = queue.topic_kind.topic(group, topic);
             for offset in offsets {
-                let place = (*queue, *batch, *offset);
+                let message = (*queue, *batch, *offset);
                 // Without the group, nobody will ever read the copy.
-                let record = match settings {
-                    Some(_) => record_at(broker, &stored, queue.id, *offset),
+                let lookup = match settings {
+                    Some(_) => record_at(broker, &stored_topic, queue.id, *offset),
                     None => Ok(None),
                 };
-                let record = match record {
-                    Ok(record) => record,
+
+                match lookup {
+                    Ok(Some(record)) if MessageRecordView::parse(&record).is_ok() => {
+                        total_bytes += record.len();
+                        readable.push((message, record));
+                    }
+                    Ok(_) => missing.push(message),
                     Err(error) => {
                         let time = InvisibleTimeChange {
                             duration_ms: READ_RETRY_DELAY_MS,
                             keeps_reconsume_times: self.is_suspended(*queue, *batch),
                         };
-                        self.postpone(place, time)?;
+                        self.postpone(message, time)?;
                         read_result = Err(PutError::from(error));
-                        continue;
                     }
-                };
-                let record = record.filter(|record| MessageRecordView::parse(record).is_ok());
-                let Some(record) = record else {
-                    gone.push(place);
-                    continue;
-                };
-                bytes += record.len();
-                found.push((place, record));
-                if bytes >= MAX_BYTES {
+                }
+                if total_bytes >= MAX_BYTES {
                     break 'read;
                 }
             }
         }
-        if !gone.is_empty() {
-            let messages = gone.len();
+
+        if !missing.is_empty() {
+            let messages = missing.len();
             tracing::warn!(%group, %topic, messages, "messages that were not acknowledged are no longer in the log");
-            self.release(&gone)?;
+            self.release(&missing)?;
         }
         if let Some(settings) = settings {
-            self.copy(&settings, &found)?;
+            self.copy(&settings, &readable)?;
         }
         read_result
     }
 
+    /// Whether the batch was extended with [`InvisibleTimeChange::keeps_reconsume_times`].
     fn is_suspended(&self, queue: PopTopicKindAndQueueId, batch: PopBatchId) -> bool {
         self.topic_leases.lock().is_some_and(|lease_queues| {
             let leases = lease_queues.queues.get(&queue);
@@ -478,7 +538,7 @@ impl ExpiredPopReviver<'_> {
     /// Extends the lease of one message, so that it does not hold up the others.
     fn postpone(
         &self,
-        (queue, batch, offset): (PopTopicKindAndQueueId, PopBatchId, i64),
+        (queue, batch, offset): ExpiredMessage,
         time: InvisibleTimeChange,
     ) -> Result<(), PutError> {
         let claim = leases::PoppedMessageRef {
@@ -488,19 +548,17 @@ impl ExpiredPopReviver<'_> {
             batch,
             offset,
         };
-        let mut writer = PopLeaseRecordEncoder::default();
-        leases::extend(self.broker, &claim, time, &mut writer);
-        leases::store(self.broker, &mut writer)?;
+        let mut encoder = PopLeaseRecordEncoder::default();
+        leases::extend(self.broker, &claim, time, &mut encoder);
+        leases::store(self.broker, &mut encoder)?;
         self.broker.store.drive();
         Ok(())
     }
 
-    fn release(
-        &self,
-        places: &[(PopTopicKindAndQueueId, PopBatchId, i64)],
-    ) -> Result<(), PutError> {
-        let mut writer = PopLeaseRecordEncoder::default();
-        for (queue, batch, offset) in places {
+    /// Ends the leases of messages without copying them.
+    fn release(&self, messages: &[ExpiredMessage]) -> Result<(), PutError> {
+        let mut encoder = PopLeaseRecordEncoder::default();
+        for (queue, batch, offset) in messages {
             let claim = leases::PoppedMessageRef {
                 group: &self.topic_leases.group,
                 topic: &self.topic_leases.topic,
@@ -508,76 +566,57 @@ impl ExpiredPopReviver<'_> {
                 batch: *batch,
                 offset: *offset,
             };
-            leases::acknowledge(self.broker, &claim, &mut writer);
+            leases::acknowledge(self.broker, &claim, &mut encoder);
         }
-        leases::store(self.broker, &mut writer)?;
+        leases::store(self.broker, &mut encoder)?;
         self.broker.store.drive();
         Ok(())
     }
 
-    /// Appends the copies together with the end of the leases. The copies come first: if the log
-    /// ends between them, the messages are still on lease.
+    /// Appends the copies together with the record that ends their leases. The copies come first:
+    /// if the log is truncated in between, the messages are still on lease.
     fn copy(
         &self,
         settings: &SubscriptionGroupConfig,
-        found: &[((PopTopicKindAndQueueId, PopBatchId, i64), Bytes)],
+        expired: &[(ExpiredMessage, Bytes)],
     ) -> Result<(), PutError> {
-        if found.is_empty() {
+        if expired.is_empty() {
             return Ok(());
         }
         let broker = self.broker;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
-        let records: Vec<MessageRecordView<'_>> = found
-            .iter()
-            .filter_map(|((queue, batch, _), bytes)| {
-                let record = MessageRecordView::parse(bytes).ok()?;
-                let retries = record.reconsume_times.max(self.orderly_reconsume_times);
-                Some(MessageRecordView {
-                    // The copy counts one more.
-                    reconsume_times: retries
-                        .saturating_sub(self.is_suspended(*queue, *batch).into()),
-                    ..record
-                })
-            })
-            .collect();
-        let original = lite::parse_queue_name(topic).map_or(&**topic, |(parent, _)| parent);
+
+        // Creating a topic blocks, so resolve all targets before the leases are locked.
+        let records = self.parse_records(expired);
         let lease_topic = own_topic(broker, LEASE_TOPIC)?;
-        let copies: Vec<PopRedeliveryTarget> = records
-            .iter()
-            .zip(found)
-            .map(|(record, ((queue, batch, _), _))| {
-                redelivery_target(
-                    broker,
-                    settings,
-                    (original, queue.id),
-                    record,
-                    batch.pop_time,
-                )
-            })
-            .collect::<Result<_, _>>()?;
+        let targets = self.redelivery_targets(settings, expired, &records)?;
 
         let epoch = broker.pending_send_acks.epoch();
         let Some(mut lease_queues) = self.topic_leases.lock() else {
             return Ok(());
         };
-        // Some may have been acknowledged meanwhile.
-        let changes: Vec<Option<PopLeaseChange>> = found
+
+        // Messages that were acknowledged meanwhile have no change, and are not copied.
+        let changes: Vec<Option<PopLeaseChange>> = expired
             .iter()
             .map(|((queue, batch, offset), _)| {
                 lease_queues.queues.get(queue)?.release(*batch, *offset)
             })
             .collect();
-        let mut writer = PopLeaseRecordEncoder::default();
-        let mut messages = Vec::with_capacity(found.len() + 1);
-        for (at, change) in changes.iter().enumerate() {
+
+        let mut encoder = PopLeaseRecordEncoder::default();
+        let mut messages = Vec::with_capacity(expired.len() + 1);
+        for (index, change) in changes.iter().enumerate() {
             let Some(change) = change else { continue };
-            messages.push(copies[at].copy_of(&records[at]));
-            writer.push(group, topic, found[at].0.0, change);
+            let ((queue, ..), _) = expired[index];
+            messages.push(targets[index].copy_of(&records[index]));
+            encoder.push(group, topic, queue, change);
         }
         if messages.is_empty() {
             return Ok(());
         }
-        messages.push(of_broker(broker, &lease_topic, writer.body()));
+        messages.push(of_broker(broker, &lease_topic, encoder.body()));
+
         let appended = match append_inner(broker, &messages) {
             Ok(appended) => appended,
             Err(
@@ -586,69 +625,126 @@ impl ExpiredPopReviver<'_> {
                 | PutError::PropertiesTooLong(_)),
             ) => {
                 drop(lease_queues);
-                return self.copy_singly(settings, found, &error);
+                return self.copy_singly(settings, expired, &error);
             }
             Err(error) => return Err(error),
         };
-        for (((queue, _, offset), _), change) in found.iter().zip(&changes) {
+
+        // The leases end now, but their offsets are committed only once the copies are durable.
+        for (((queue, _, offset), _), change) in expired.iter().zip(&changes) {
             if let (Some(change), Some(leases)) = (change, lease_queues.queues.get_mut(queue)) {
                 leases.apply(change);
                 leases.moved(*offset, appended.end_phy_offset);
             }
         }
         drop(lease_queues);
+
         if !broker.wait_written(appended.end_phy_offset, epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
-        // Not earlier: a sync covers only what is written, and another thread may be the writer.
+        // Request the flush only now: it covers only what is written, and another thread may be the
+        // writer.
         broker.store.request_flush();
+
         let stats = &broker.node.stats;
-        for copy in &copies {
-            stats.put(copy.topic.stats(stats), 1, 0);
+        for target in &targets {
+            stats.put(target.topic.stats(stats), 1, 0);
         }
         broker.wake_consumers(topic, group);
         Ok(())
     }
 
-    /// One of the messages can never be copied, for example because `maxMessageSize` was lowered.
+    /// Parses the records of expired messages, and adjusts their reconsume counts for copying.
+    fn parse_records<'r>(
+        &self,
+        expired: &'r [(ExpiredMessage, Bytes)],
+    ) -> Vec<MessageRecordView<'r>> {
+        expired
+            .iter()
+            .filter_map(|((queue, batch, _), bytes)| {
+                let record = MessageRecordView::parse(bytes).ok()?;
+                let retries = record.reconsume_times.max(self.orderly_reconsume_times);
+                // Copying adds one to the count, which a suspended message must not get.
+                let discount = i32::from(self.is_suspended(*queue, *batch));
+                Some(MessageRecordView {
+                    reconsume_times: retries.saturating_sub(discount),
+                    ..record
+                })
+            })
+            .collect()
+    }
+
+    /// Determines where each message is copied. `records` are the parsed records of `expired`.
+    fn redelivery_targets(
+        &self,
+        settings: &SubscriptionGroupConfig,
+        expired: &[(ExpiredMessage, Bytes)],
+        records: &[MessageRecordView<'_>],
+    ) -> Result<Vec<PopRedeliveryTarget>, PutError> {
+        let topic = &*self.topic_leases.topic;
+        let original_topic = lite::parse_queue_name(topic).map_or(topic, |(parent, _)| parent);
+
+        records
+            .iter()
+            .zip(expired)
+            .map(|(record, ((queue, batch, _), _))| {
+                let source = (original_topic, queue.id);
+                redelivery_target(self.broker, settings, source, record, batch.pop_time)
+            })
+            .collect()
+    }
+
+    /// Copies the messages one by one, because `error` shows that one of them can never be copied,
+    /// for example after `maxMessageSize` was lowered. That message is postponed.
     fn copy_singly(
         &self,
         settings: &SubscriptionGroupConfig,
-        found: &[((PopTopicKindAndQueueId, PopBatchId, i64), Bytes)],
+        expired: &[(ExpiredMessage, Bytes)],
         error: &PutError,
     ) -> Result<(), PutError> {
-        if let [((queue, batch, offset), _)] = found {
+        if let [((queue, batch, offset), _)] = expired {
             let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
             tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
             return self.postpone(
                 (*queue, *batch, *offset),
-                InvisibleTimeChange::counted(NOT_COPIED),
+                InvisibleTimeChange::counted(COPY_RETRY_DELAY_MS),
             );
         }
-        found
+
+        expired
             .iter()
-            .try_for_each(|one| self.copy(settings, std::slice::from_ref(one)))
+            .try_for_each(|message| self.copy(settings, std::slice::from_ref(message)))
     }
 }
 
-/// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease
-/// ends.
-fn expired(
-    lease_queues: &mut GroupTopicPopLeasesInner,
-    now: i64,
-) -> (Vec<ExpiredPopBatch>, bool, i64) {
-    let mut ended = Vec::new();
-    let mut is_free = false;
-    let mut due = i64::MAX;
-    let mut rest = MAX_BATCH_MESSAGES;
+/// The result of [`scan_for_expired`].
+struct ExpiryScan {
+    /// The messages whose lease has expired, up to about [`MAX_BATCH_MESSAGES`].
+    batches: Vec<ExpiredPopBatch>,
+    /// Whether an ordered queue is free for the next consumer.
+    unblocks_ordered_queue: bool,
+    /// When the next lease expires; `i64::MAX` if there is none.
+    next_expiry_ms: i64,
+}
+
+/// Finds the expired leases in the queues of one group and topic.
+fn scan_for_expired(lease_queues: &mut GroupTopicPopLeasesInner, now: i64) -> ExpiryScan {
+    let mut scan = ExpiryScan {
+        batches: Vec::new(),
+        unblocks_ordered_queue: false,
+        next_expiry_ms: i64::MAX,
+    };
+
+    let mut remaining = MAX_BATCH_MESSAGES;
     for (id, leases) in &mut lease_queues.queues {
-        let expired = leases.expired(now, rest);
-        is_free |= expired.unblocks_ordered_queue;
+        let expired = leases.expired(now, remaining);
+        scan.unblocks_ordered_queue |= expired.unblocks_ordered_queue;
         for (batch, offsets) in expired.batches {
-            rest = rest.saturating_sub(offsets.len());
-            ended.push((*id, batch, offsets));
+            remaining = remaining.saturating_sub(offsets.len());
+            scan.batches.push((*id, batch, offsets));
         }
-        due = due.min(leases.next_expiry().unwrap_or(i64::MAX));
+        let next_expiry_ms = leases.next_expiry().unwrap_or(i64::MAX);
+        scan.next_expiry_ms = scan.next_expiry_ms.min(next_expiry_ms);
     }
-    (ended, is_free, due)
+    scan
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::access::AclActionSet;
 use broker_core::delay::delivery::EscapeMessage;
-use broker_core::metadata::topic::{SCHEDULE_TOPIC, perm};
+use broker_core::metadata::topic::{SCHEDULE_TOPIC, Topic, perm};
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{MessageRecordView, find_property, property, set_property};
 use protocol::{request_code, response_code};
@@ -20,21 +20,24 @@ use crate::append::remote;
 use crate::authorization::{AccessControlledRequest, AclResources, Authorized, joined};
 use crate::request_error::RequestError;
 
-/// Queues of a dead-letter topic (upstream `DLQ_NUMS_PER_GROUP`).
+/// The number of queues of a dead-letter topic (upstream `DLQ_NUMS_PER_GROUP`).
 const DLQ_QUEUES: i32 = 1;
 /// Delay level of a message's first retry. Each further retry uses the next level.
 const FIRST_RETRY_LEVEL: i32 = 3;
-/// Limit for finding another broker group and storing a retry there. Go's client waits for 3 s.
+/// The timeout for finding another broker group and storing a retry there. Go's client waits for 3
+/// s.
 const OTHER_GROUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The producer group of such a retry (upstream `MixAll.CLIENT_INNER_PRODUCER_GROUP`).
+/// The producer group of a retry that is sent to another broker group (upstream
+/// `MixAll.CLIENT_INNER_PRODUCER_GROUP`).
 const INNER_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
 
 pub(crate) struct SendBackRequest {
     pub(crate) group: String,
     pub(crate) phy_offset: i64,
-    /// 0 for the next level, or negative for the dead-letter topic.
+    /// The delay level of the retry. 0 selects the next level, and a negative value the dead-letter
+    /// topic.
     pub(crate) delay_level: i32,
-    /// `None` for the group's limit.
+    /// The retry limit, or `None` to use the consumer group's limit.
     pub(crate) max_reconsume_times: Option<i32>,
     pub(crate) unit_mode: bool,
 }
@@ -50,7 +53,9 @@ impl AccessControlledRequest for SendBackRequest {
     }
 }
 
-/// Reads the record and waits for the log, so it blocks.
+/// Stores the message at the request's offset again, as a retry or as a dead letter.
+///
+/// Blocks, because it reads the record and waits until the copy is durable.
 pub(crate) fn send_back(
     broker: &Arc<BrokerState>,
     request: &Authorized<SendBackRequest>,
@@ -60,6 +65,7 @@ pub(crate) fn send_back(
     if !broker.node.is_master() {
         return Err(RequestError::system_error(broker.not_master().to_string()));
     }
+
     let config = broker.node.config();
     let Some(group) = broker
         .metadata
@@ -74,29 +80,27 @@ pub(crate) fn send_back(
     if group.retry_queue_nums <= 0 {
         return Ok(());
     }
-    let unit = request.unit_mode;
+
     let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group_name}");
-    let mut target = broker
-        .metadata
-        .topics
-        .create_for_group(
-            &retry_topic,
-            group.retry_queue_nums,
-            perm::READ | perm::WRITE,
-            unit,
-        )
-        .map_err(RequestError::unchanged)?;
+    let mut target = create_group_topic(
+        broker,
+        &retry_topic,
+        group.retry_queue_nums,
+        request.unit_mode,
+    )?;
     if !perm::is_writable(target.config.perm) {
         return Err(RequestError::system_error(format!(
             "the topic[{retry_topic}] sending message is forbidden"
         )));
     }
+
     let principal = request.principal();
     let needs = (request.code(), AclActionSet::SUB);
     let bytes = principal.read_message(broker, needs, Some(group_name), offset)?;
     let record = bytes
         .as_ref()
         .and_then(|bytes| MessageRecordView::parse(bytes).ok());
+
     let Some(record) = record else {
         return Err(RequestError::system_error(format!(
             "look message by offset failed, {offset}"
@@ -105,63 +109,50 @@ pub(crate) fn send_back(
 
     let max_reconsume_times = request.max_reconsume_times.unwrap_or(group.retry_max_times);
     let requested_level = request.delay_level;
-    let is_dead = record.reconsume_times >= max_reconsume_times || requested_level < 0;
-    let delay = match (is_dead, requested_level) {
+    let is_dead_letter = record.reconsume_times >= max_reconsume_times || requested_level < 0;
+    let delay_level = match (is_dead_letter, requested_level) {
         (true, _) => 0,
         (false, 0) => FIRST_RETRY_LEVEL.saturating_add(record.reconsume_times),
         (false, level) => level,
     };
-    let properties = retry_properties(&record, delay);
+    let properties = retry_properties(&record, delay_level);
 
-    // A read-only group may be about to be removed, which waits for its retries and dead letters.
-    // It stores the message only if no other group does.
+    // A read-only broker group may be about to be removed, and the removal waits for its retries
+    // and dead letters. So it stores the message only if no other broker group does.
     if !perm::is_writable(config.broker_permission) {
-        let mut retried_record = record;
-        retried_record.reconsume_times = record.reconsume_times.saturating_add(1);
-
-        // With `WAIT=false`, the other master would acknowledge the message before it is durable.
-        let mut durable_properties = properties.clone();
-        set_property(&mut durable_properties, property::WAIT, b"true");
-        let retry = EscapeMessage {
-            topic: &retry_topic,
-            queue_id: fastrand::i32(0..group.retry_queue_nums),
-            is_half_message: false,
-            record: retried_record,
-            properties: durable_properties,
+        let retry =
+            retry_for_other_group(&retry_topic, group.retry_queue_nums, record, &properties);
+        let retry_limit = if is_dead_letter {
+            0
+        } else {
+            max_reconsume_times
         };
-        let limit = if is_dead { 0 } else { max_reconsume_times };
-        let hand_off = async {
-            let sending = send_to_other_group(broker, &retry, limit);
-            timeout(OTHER_GROUP_TIMEOUT, sending).await.ok().flatten()
-        };
-        let runtime = broker.pools.admin_requests.runtime();
-        if runtime.block_on(hand_off).is_some() {
+        if hand_off(broker, &retry, retry_limit) {
             return Ok(());
         }
     }
 
-    if is_dead {
-        let dead_letters = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
-        target = broker
-            .metadata
-            .topics
-            .create_for_group(&dead_letters, DLQ_QUEUES, perm::READ | perm::WRITE, unit)
-            .map_err(RequestError::unchanged)?;
+    if is_dead_letter {
+        let dead_letter_topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
+        target = create_group_topic(broker, &dead_letter_topic, DLQ_QUEUES, request.unit_mode)?;
     }
     if !target.is_registered() {
         // The topic may be new. Its record must come before its messages, or the broker would not
         // know it after a crash.
-        let logged = broker.state_log.flush_metadata();
-        logged.map_err(|error| RequestError::system_error(error.to_string()))?;
+        broker
+            .state_log
+            .flush_metadata()
+            .map_err(|error| RequestError::system_error(error.to_string()))?;
     }
-    let queues = if is_dead {
+
+    let queue_count = if is_dead_letter {
         DLQ_QUEUES
     } else {
         group
             .retry_queue_nums
             .min(target.config.write_queue_nums.max(1))
     };
-    let queue_id = fastrand::i32(0..queues.max(1));
+    let queue_id = fastrand::i32(0..queue_count.max(1));
 
     let message = BrokerProducedMessage {
         topic: &target,
@@ -174,40 +165,91 @@ pub(crate) fn send_back(
         prepared_transaction_offset: 0,
         body: record.body,
         properties: &String::from_utf8_lossy(&properties),
-        delay_level: delay,
+        delay_level,
     };
-    let epoch = broker.pending_send_acks.epoch();
-    let appended = inner::put_message(broker, &message).map_err(|error| {
-        broker
-            .node
-            .metrics
-            .failed_sends
-            .record(response_code::SYSTEM_ERROR);
-        RequestError::system_error(error.to_string())
-    })?;
-    // The consumer commits behind the message next, and may do that on a slave.
-    broker.wait_durable(appended.end_phy_offset, epoch)?;
-    let stored_under = if delay > 0 {
+
+    let appended_bytes = store_durably(broker, &message)?;
+
+    let stats = &broker.node.stats;
+    let stored_topic = if delay_level > 0 {
         SCHEDULE_TOPIC
     } else {
         target.name()
     };
-    broker.node.stats.put(
-        &broker.node.stats.topic(stored_under),
-        1,
-        appended.end_phy_offset - appended.phy_offset,
-    );
-    let original = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
-    broker
-        .node
-        .stats
-        .sent_back(&String::from_utf8_lossy(original), group_name);
+    stats.put(&stats.topic(stored_topic), 1, appended_bytes);
+    let original_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
+    stats.sent_back(&String::from_utf8_lossy(original_topic), group_name);
     Ok(())
 }
 
-/// Sends a message to the retry topic of another broker group, as Java's consumer does after a failed
-/// send-back (`DefaultMQPushConsumerImpl.sendMessageBackAsNormalMessage`). Its master makes it a dead
-/// letter if it was retried more than `max_reconsume_times`. Returns `None` unless it is stored.
+/// Returns a consumer group's retry or dead-letter topic, and creates it if it does not exist.
+fn create_group_topic(
+    broker: &BrokerState,
+    name: &str,
+    queue_count: i32,
+    unit_mode: bool,
+) -> Result<Arc<Topic>, RequestError> {
+    broker
+        .metadata
+        .topics
+        .create_for_group(name, queue_count, perm::READ | perm::WRITE, unit_mode)
+        .map_err(RequestError::unchanged)
+}
+
+/// Appends a message and blocks until it is durable. Returns the number of bytes appended.
+fn store_durably(
+    broker: &Arc<BrokerState>,
+    message: &BrokerProducedMessage<'_>,
+) -> Result<u64, RequestError> {
+    let epoch = broker.pending_send_acks.epoch();
+    let appended = inner::put_message(broker, message).map_err(|error| {
+        let failed_sends = &broker.node.metrics.failed_sends;
+        failed_sends.record(response_code::SYSTEM_ERROR);
+        RequestError::system_error(error.to_string())
+    })?;
+
+    // Next, the consumer commits an offset past the original message, possibly on a slave.
+    broker.wait_durable(appended.end_phy_offset, epoch)?;
+    Ok(appended.end_phy_offset - appended.phy_offset)
+}
+
+/// Builds the retry of `record` that another broker group is asked to store.
+fn retry_for_other_group<'a>(
+    retry_topic: &'a str,
+    queue_count: i32,
+    mut record: MessageRecordView<'a>,
+    properties: &[u8],
+) -> EscapeMessage<'a> {
+    record.reconsume_times = record.reconsume_times.saturating_add(1);
+
+    // With `WAIT=false`, the other master would acknowledge the message before it is durable.
+    let mut durable_properties = properties.to_vec();
+    set_property(&mut durable_properties, property::WAIT, b"true");
+
+    EscapeMessage {
+        topic: retry_topic,
+        queue_id: fastrand::i32(0..queue_count),
+        is_half_message: false,
+        record,
+        properties: durable_properties,
+    }
+}
+
+/// Runs [`send_to_other_group`] and blocks for up to [`OTHER_GROUP_TIMEOUT`]. Returns whether the
+/// retry was stored.
+fn hand_off(broker: &BrokerState, retry: &EscapeMessage<'_>, max_reconsume_times: i32) -> bool {
+    let attempt = async {
+        let sending = send_to_other_group(broker, retry, max_reconsume_times);
+        timeout(OTHER_GROUP_TIMEOUT, sending).await.ok().flatten()
+    };
+    let runtime = broker.pools.admin_requests.runtime();
+    runtime.block_on(attempt).is_some()
+}
+
+/// Sends a message to the retry topic of another broker group, as Java's consumer does after a
+/// failed send-back (`DefaultMQPushConsumerImpl.sendMessageBackAsNormalMessage`). Its master makes
+/// it a dead letter if it was retried more than `max_reconsume_times`. Returns `None` unless it is
+/// stored.
 async fn send_to_other_group(
     broker: &BrokerState,
     retry: &EscapeMessage<'_>,

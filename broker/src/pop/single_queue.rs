@@ -1,5 +1,7 @@
-//! Pops one batch from one queue: decides under the lock of the leases, reads without it, checks
-//! the decision again, and stores the lease. All pops from disk and from lite topics take this way.
+//! Pops one batch from one queue. All pops that read from disk or from lite topics use this path.
+//!
+//! It decides what to read under the lease lock, reads without the lock, checks that the decision
+//! still holds, and stores the lease.
 
 use broker_core::metadata::topic::Topic;
 use broker_core::pop::queue::{
@@ -19,17 +21,18 @@ use crate::send::put::busy;
 
 /// The messages for a new batch.
 #[derive(Default)]
-struct SingleQueuePopBatchBuilder {
+struct BatchDraft {
     offsets: Vec<i64>,
-    /// How many times each was handed out before. Empty unless the batch is a redelivery.
+    /// How many times each message was delivered before. Empty unless the batch is a redelivery.
     reconsume_times: Vec<u16>,
-    /// Messages on lease that the log no longer has.
+    /// The offsets of leased messages that are no longer in the log.
     offsets_missing_from_log: Vec<i64>,
-    /// The offset behind the last message that was looked at.
+    /// The offset after the last message that was examined.
     next_offset: i64,
 }
 
-/// The errors of its functions say how the pop goes on without this batch.
+/// One attempt to pop a batch from a queue. An error from its methods tells the caller how the pop
+/// continues without this batch.
 pub(super) struct SingleQueuePopContext<'a, 'b> {
     pub(super) result_builder: &'a mut PopResultBuilder<'b>,
     pub(super) topic_leases: &'a GroupTopicPopLeases,
@@ -41,35 +44,41 @@ pub(super) struct SingleQueuePopContext<'a, 'b> {
 }
 
 impl SingleQueuePopContext<'_, '_> {
-    /// Adds a batch to the collector, and returns the end of its lease in the log; `None` if the
-    /// queue has nothing now. Without a batch, the caller must discard the added records.
+    /// Adds a batch to the result builder and returns the log position after its lease record, or
+    /// `None` if the queue has no message available. If no batch was added, the caller must discard
+    /// the added records.
     ///
     /// `lease_queues` is the lock under which the caller has applied resets and commits.
     pub(super) fn run(
         mut self,
         lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
-        let start = self.result_builder.records.len();
-        let (from, decision) = self.decide(lease_queues)?;
-        let mut draft = SingleQueuePopBatchBuilder {
-            next_offset: from,
-            ..SingleQueuePopBatchBuilder::default()
+        let records_start = self.result_builder.records.len();
+
+        let (first_offset, decision) = self.decide(lease_queues)?;
+        let mut draft = BatchDraft {
+            next_offset: first_offset,
+            ..BatchDraft::default()
         };
         match &decision {
             OrderedPopDecision::Taken => return Ok(None),
             OrderedPopDecision::Next(_) => self.read_next(&mut draft)?,
             OrderedPopDecision::Again(messages) => self.read_again(messages, &mut draft)?,
         }
+
+        // The records that were read must fit into the memory budget before they are leased.
         self.reserve(0)?;
+
         let mut lease_queues = self.topic_leases.lock().ok_or(PopAttemptOutcome::More)?;
         match lease_queues.queues.get_mut(&self.queue) {
             Some(leases)
-                if leases.next_pop_offset() == from
+                if leases.next_pop_offset() == first_offset
                     && self.result_builder.decide(leases) == decision =>
             {
-                self.lease(leases, draft, start)
+                self.lease(leases, draft, records_start)
             }
-            // Meanwhile the offset was reset, or a message was acknowledged or handed out.
+            // While the lock was released, the offset was reset, or a message was acknowledged or
+            // delivered.
             _ => Err(PopAttemptOutcome::More),
         }
     }
@@ -78,8 +87,10 @@ impl SingleQueuePopContext<'_, '_> {
         self.result_builder.request.lite_client.is_some()
     }
 
+    /// The outcome of the attempt if the store cannot read the queue.
     fn unreadable(&self) -> PopAttemptOutcome {
-        // A lite topic stays in its ready list, where only a refusal lets the others pass it.
+        // A lite topic stays in its ready list, and only a refusal lets other lite topics overtake
+        // it.
         if self.is_lite() {
             PopAttemptOutcome::Refused(busy())
         } else {
@@ -87,7 +98,7 @@ impl SingleQueuePopContext<'_, '_> {
         }
     }
 
-    /// Counts the records so far and `additional` bytes in the memory budget.
+    /// Reserves memory for the records read so far and for `additional` bytes.
     fn reserve(&mut self, additional: usize) -> Result<(), PopAttemptOutcome> {
         let bytes = self.result_builder.records.len() + additional;
         if !self.result_builder.reserve(bytes) {
@@ -96,23 +107,26 @@ impl SingleQueuePopContext<'_, '_> {
         Ok(())
     }
 
-    /// Returns the first offset that was never handed out, and what to read. Messages of an ordered
-    /// queue that have had their last attempt go to the dead-letter topic first.
+    /// Returns the first offset that was never delivered, and what to read. Messages of an ordered
+    /// queue that have exhausted their retries are moved to the dead-letter topic first.
     fn decide(
         &self,
         mut lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
     ) -> Result<(i64, OrderedPopDecision), PopAttemptOutcome> {
         let broker = self.result_builder.broker;
         let now = self.result_builder.pop_time;
-        let leases = lease_queues.queues.get_mut(&self.queue);
-        let leases = leases.ok_or(PopAttemptOutcome::More)?;
+        let leases = lease_queues
+            .queues
+            .get_mut(&self.queue)
+            .ok_or(PopAttemptOutcome::More)?;
+
         let decision = self.result_builder.decide(leases);
         match decision {
             OrderedPopDecision::Next(_) => {}
             OrderedPopDecision::Taken => {
-                // If the clock was set back, the end of a lease must be reported once more.
-                if let Some(until) = leases.watch_expiry(now) {
-                    broker.pop_leases.schedule_expiry(until);
+                // If the clock was set back, the lease's expiry must be scheduled again.
+                if let Some(expires_at) = leases.watch_expiry(now) {
+                    broker.pop_leases.schedule_expiry(expires_at);
                 }
             }
             OrderedPopDecision::Again(_) if !self.allows_blocking_reads => {
@@ -125,49 +139,57 @@ impl SingleQueuePopContext<'_, '_> {
                     .exhausted(now, max_retries)
                     .map(|(batch, offsets)| (self.queue, batch, offsets))
                     .collect();
+
                 if !exhausted.is_empty() {
                     drop(lease_queues);
-                    let dead_letters = ExpiredPopReviver {
+                    let reviver = ExpiredPopReviver {
                         broker,
                         topic_leases: self.topic_leases,
                         orderly_reconsume_times: max_retries,
                     };
-                    let moved = dead_letters.run(&exhausted);
+                    let move_result = reviver.run(&exhausted);
                     broker.pop_leases.signal().wake();
-                    moved.map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
+                    move_result
+                        .map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
                     return Err(PopAttemptOutcome::More);
                 }
             }
         }
+
         Ok((leases.next_pop_offset(), decision))
     }
 
-    /// Adds messages that were never handed out, as far as there is room. Adds none if it fails.
-    fn read_next(
-        &mut self,
-        draft: &mut SingleQueuePopBatchBuilder,
-    ) -> Result<(), PopAttemptOutcome> {
+    /// Adds as many undelivered messages as fit into the batch. Adds none if it fails.
+    fn read_next(&mut self, draft: &mut BatchDraft) -> Result<(), PopAttemptOutcome> {
         let broker = self.result_builder.broker;
         let topic = self.stored_topic;
         let queue = self.queue;
+
         draft.next_offset = draft
             .next_offset
             .max(broker.store.min_offset(topic, queue.id));
         if draft.next_offset >= broker.store.max_offset(topic, queue.id) {
             return Ok(());
         }
+
         if self.allows_blocking_reads {
             let request = self.result_builder.request(topic, queue, draft.next_offset);
-            let needed = pull::bytes_to_reserve(broker, &request);
-            self.reserve(needed.unwrap_or(0))?;
+            let needed_bytes = pull::bytes_to_reserve(broker, &request);
+            self.reserve(needed_bytes.unwrap_or(0))?;
         }
+
         let mut request = self.result_builder.request(topic, queue, draft.next_offset);
         request.max_count -= draft.offsets.len() as u32;
-        let mut found = BytesMut::new();
+        let mut fetched_records = BytesMut::new();
         let result = if self.allows_blocking_reads {
-            broker.store.get_message_cold(&request, &mut found)
+            broker
+                .store
+                .get_message_cold(&request, &mut fetched_records)
         } else {
-            match broker.store.get_message(None, &request, &mut found) {
+            match broker
+                .store
+                .get_message(None, &request, &mut fetched_records)
+            {
                 NonBlockingGetOutcome::Done(result) => result,
                 NonBlockingGetOutcome::Cold => return Err(PopAttemptOutcome::Disk(queue)),
             }
@@ -175,39 +197,46 @@ impl SingleQueuePopContext<'_, '_> {
         if result.status == GetMessageStatus::ServiceNotAvailable {
             return Err(self.unreadable());
         }
-        for record in records(&found).map_while(Result::ok) {
+
+        for record in records(&fetched_records).map_while(Result::ok) {
             draft.offsets.push(leases::offset_in(topic, &record));
         }
         draft.next_offset = draft.next_offset.max(result.next_begin_offset);
-        self.result_builder.records.unsplit(found);
+        self.result_builder.records.unsplit(fetched_records);
         Ok(())
     }
 
-    /// Adds messages that were handed out before. Lite topics share a response; any other queue has
-    /// it alone, and fills it with later messages. Blocks.
+    /// Adds messages for redelivery. Blocks.
+    ///
+    /// Lite topics share a response. Any other queue has the response to itself, and fills the rest
+    /// of it with undelivered messages.
     fn read_again(
         &mut self,
         messages: &[(i64, u16)],
-        draft: &mut SingleQueuePopBatchBuilder,
+        draft: &mut BatchDraft,
     ) -> Result<(), PopAttemptOutcome> {
         let broker = self.result_builder.broker;
         let topic = self.stored_topic;
         let room = self.result_builder.request.max_count.min(MAX_BATCH)
             - self.result_builder.message_count;
-        for &(offset, repeats) in messages.iter().take(room) {
+
+        for &(offset, reconsume_times) in messages.iter().take(room) {
             if self.is_lite() && self.result_builder.is_full() {
                 break;
             }
+
             let record = leases::record_at(broker, topic, self.queue.id, offset);
             if let Some(record) = record.map_err(|_| self.unreadable())? {
                 self.result_builder.records.extend_from_slice(&record);
                 draft.offsets.push(offset);
-                draft.reconsume_times.push(repeats);
+                draft.reconsume_times.push(reconsume_times);
             } else {
                 draft.offsets_missing_from_log.push(offset);
             }
         }
-        // Later messages must not pass one that is open and does not fit into this batch.
+
+        // Later messages must not overtake an unacknowledged message that does not fit into this
+        // batch.
         let may_fill = !self.is_lite() && messages.len() < room && !self.result_builder.is_full();
         if may_fill && self.read_next(draft).is_ok() {
             draft.reconsume_times.resize(draft.offsets.len(), 0);
@@ -215,70 +244,80 @@ impl SingleQueuePopContext<'_, '_> {
         Ok(())
     }
 
-    /// Stores the lease on the collector's records from `start` on.
+    /// Stores the lease on the records that the result builder holds from byte `records_start` on,
+    /// and adds them to the result as a batch. Returns the same as [`Self::run`].
     fn lease(
         self,
         leases: &mut QueuePopLeases,
-        draft: SingleQueuePopBatchBuilder,
-        start: usize,
+        draft: BatchDraft,
+        records_start: usize,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
         let is_lite = self.is_lite();
-        let collector = self.result_builder;
+        let result_builder = self.result_builder;
         let queue = self.queue;
-        let broker = collector.broker;
-        let job = collector.request;
+        let broker = result_builder.broker;
+        let request = result_builder.request;
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
-        draft
-            .offsets_missing_from_log
-            .iter()
-            .for_each(|offset| leases.lose(*offset));
-        let order = job
+
+        for offset in &draft.offsets_missing_from_log {
+            leases.lose(*offset);
+        }
+
+        let order = request
             .order_attempt_id
             .clone()
             .map(|attempt_id| OrderedPopBatchInfo {
                 attempt_id,
                 reconsume_times: draft.reconsume_times.as_slice().into(),
             });
-        let until = collector.until();
-        let times = (collector.pop_time, until);
+        let invisible_until = result_builder.until();
+        let times = (result_builder.pop_time, invisible_until);
         let Some(change @ PopLeaseChange::Leased { id, .. }) =
             leases.lease(&draft.offsets, draft.next_offset, times, order)
         else {
-            if draft.next_offset == leases.next_pop_offset()
-                && draft.offsets_missing_from_log.is_empty()
-            {
+            // There is no message to lease. If messages were skipped or lost, move past them and
+            // try again.
+            let is_unchanged = draft.next_offset == leases.next_pop_offset()
+                && draft.offsets_missing_from_log.is_empty();
+            if is_unchanged {
                 return Ok(None);
             }
             leases.advance(draft.next_offset);
             leases::commit(broker, group, topic, queue, leases);
             return Err(PopAttemptOutcome::More);
         };
-        // Consumers build their handles from the response's time, so all its batches must have it.
-        if id.pop_time != collector.pop_time && !collector.batches.is_empty() {
+
+        // Consumers build their receipt handles from the response's pop time, so all batches of a
+        // response must have the same one.
+        if id.pop_time != result_builder.pop_time && !result_builder.batches.is_empty() {
             return Err(PopAttemptOutcome::More);
         }
-        let mut writer = PopLeaseRecordEncoder::default();
-        writer.push(group, topic, queue, &change);
-        let appended = append_leases(broker, self.lease_record_topic, writer.body())
+
+        // Append the lease to the log before it takes effect in memory.
+        let mut encoder = PopLeaseRecordEncoder::default();
+        encoder.push(group, topic, queue, &change);
+        let appended = append_leases(broker, self.lease_record_topic, encoder.body())
             .map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
         leases.apply(&change);
-        broker.pop_leases.schedule_expiry(until);
+        broker.pop_leases.schedule_expiry(invisible_until);
+
         if !is_lite {
             let offsets = &broker.metadata.offsets;
-            let stored = self.stored_topic;
-            offsets.commit_pull_offset(group, stored, queue.id, draft.next_offset);
-            collector.rest_num +=
-                (broker.store.max_offset(stored, queue.id) - draft.next_offset).max(0);
+            let stored_topic = self.stored_topic;
+            offsets.commit_pull_offset(group, stored_topic, queue.id, draft.next_offset);
+            result_builder.rest_num +=
+                (broker.store.max_offset(stored_topic, queue.id) - draft.next_offset).max(0);
         }
-        collector.pop_time = id.pop_time;
-        collector.message_count += draft.offsets.len();
-        collector.batches.push(PoppedQueueBatch {
+
+        result_builder.pop_time = id.pop_time;
+        result_builder.message_count += draft.offsets.len();
+        result_builder.batches.push(PoppedQueueBatch {
             lite_topic_queue_name: is_lite.then(|| topic.clone()),
             queue,
             batch: id,
             offsets: draft.offsets,
             reconsume_times: draft.reconsume_times.into(),
-            record_byte_range: start..collector.records.len(),
+            record_byte_range: records_start..result_builder.records.len(),
         });
         Ok(Some(appended.end_phy_offset))
     }

@@ -1,8 +1,8 @@
-//! Access control of remoting requests: their signatures, and what each request needs that has no
-//! type of its own (see [`crate::authorization`]).
+//! Access control of remoting requests: it checks their signatures, and the permissions of requests
+//! that have no type of their own. For typed requests, see [`crate::authorization`].
 //!
-//! The table of requests (`routes.rs`) has the [`RequiredPermission`] of each. The decision itself
-//! is in [`broker_core::access`].
+//! The table of requests (`routes.rs`) has the [`RequiredPermission`] of each request. The decision
+//! itself is made in [`broker_core::access`].
 
 use std::net::SocketAddr;
 
@@ -42,11 +42,12 @@ const GROUP_FIELDS: [&str; 5] = [
 /// Where a request names topics and groups.
 #[derive(Clone, Copy)]
 enum AclResourceSource {
+    /// In its ext fields.
     Fields,
-    /// Nowhere: it concerns all of them.
+    /// Nowhere, because the request concerns all topics or groups.
     All,
-    /// In its body.
-    Body(fn(&RequiredPermission, &[u8]) -> RequestBodyAclResourcesResult),
+    /// In its body, from which this function reads them.
+    Body(fn(&RequiredPermission, &[u8]) -> BodyResourcesResult),
 }
 
 /// What a request does with the topics and groups that it names.
@@ -56,30 +57,30 @@ pub(super) struct RequiredPermission {
     group_actions: AclActionSet,
     cluster_actions: AclActionSet,
     resource_source: AclResourceSource,
-    /// It need not name any.
+    /// Whether the request may omit the topic or group.
     resources_optional: bool,
-    /// With the accounts of `plain_acl.yml`, only administrators may send it.
+    /// Whether, with the accounts of `plain_acl.yml`, only administrators may send the request.
     needs_admin: bool,
-    /// Every user of 5.3 may send it.
+    /// Whether every ACL 2.0 user (RocketMQ 5.3) may send the request.
     allows_any_user: bool,
     /// Users with `Sub` on the topic may send the request, too.
     allows_consumers: bool,
-    /// The permissions are needed only by users of 5.3.
+    /// Whether the permissions apply only to ACL 2.0 users, not to the accounts of `plain_acl.yml`.
     skips_plain_acl: bool,
-    /// Brokers send it to each other all the time, so only refusals are in the audit log.
+    /// Whether brokers routinely send the request to each other, so that only refusals are audited.
     is_inter_broker: bool,
     is_checked_by_handler: bool,
 }
 
 impl RequiredPermission {
-    /// Whether the request is one of administrators or of other brokers.
+    /// Whether the request may use the memory that is kept for administrators and other brokers.
     pub(super) fn may_use_reserve(&self) -> bool {
         self.is_administrative()
             || self.is_inter_broker
             || self.cluster_actions != AclActionSet::NONE
     }
 
-    /// Only super users may send it, or accounts with `admin: true`.
+    /// For requests that only super users, or accounts with `admin: true`, may send.
     pub(super) const SUPER_USER: Self = Self {
         topic_actions: AclActionSet::NONE,
         group_actions: AclActionSet::NONE,
@@ -94,20 +95,20 @@ impl RequiredPermission {
         is_checked_by_handler: false,
     };
 
-    /// One of our own requests between brokers: it needs a super user, or `admin: true`.
+    /// For our own requests between brokers, which need a super user or `admin: true`.
     pub(super) const BROKER: Self = Self {
         needs_admin: true,
         is_inter_broker: true,
         ..Self::SUPER_USER
     };
 
-    /// Everybody with an account may send it.
+    /// For requests that every authenticated user may send.
     pub(super) const ACCOUNT: Self = Self {
         allows_any_user: true,
         ..Self::SUPER_USER
     };
 
-    /// The handler decodes it into a typed request, and authorizes that.
+    /// For requests that their handler decodes into a type and then authorizes.
     pub(super) const TYPED: Self = Self {
         is_checked_by_handler: true,
         ..Self::ACCOUNT
@@ -117,7 +118,7 @@ impl RequiredPermission {
         self.is_checked_by_handler
     }
 
-    /// On each topic that it names, one of these.
+    /// Requires one of `actions` on each topic that the request names.
     pub(super) const fn topic(actions: AclActionSet) -> Self {
         Self {
             topic_actions: actions,
@@ -125,7 +126,7 @@ impl RequiredPermission {
         }
     }
 
-    /// On each consumer group that it names, one of these.
+    /// Requires one of `actions` on each consumer group that the request names.
     pub(super) const fn group(actions: AclActionSet) -> Self {
         Self {
             group_actions: actions,
@@ -133,7 +134,7 @@ impl RequiredPermission {
         }
     }
 
-    /// The same for topics and groups.
+    /// Requires one of `actions` on each topic and each consumer group that the request names.
     pub(super) const fn both(actions: AclActionSet) -> Self {
         Self {
             group_actions: actions,
@@ -141,7 +142,7 @@ impl RequiredPermission {
         }
     }
 
-    /// One of these on the cluster.
+    /// Requires one of `actions` on the cluster.
     pub(super) const fn cluster(actions: AclActionSet) -> Self {
         Self {
             cluster_actions: actions,
@@ -149,8 +150,8 @@ impl RequiredPermission {
         }
     }
 
-    /// `Sub` is enough as well, on the topics that it allows to consume. Unlike `Sub` among the
-    /// actions, this does not treat the request as one that reads messages.
+    /// Also accepts `Sub`, on the topics that `Sub` allows a user to consume. Unlike listing `Sub`
+    /// among the actions, this does not mark the request as one that reads messages.
     pub(super) const fn or_consumer(self) -> Self {
         Self {
             allows_consumers: true,
@@ -174,10 +175,10 @@ impl RequiredPermission {
         }
     }
 
-    /// The names are in the body.
+    /// Takes the names of the topics and groups from the request's body, using `read`.
     pub(super) const fn in_body(
         self,
-        read: fn(&RequiredPermission, &[u8]) -> RequestBodyAclResourcesResult,
+        read: fn(&RequiredPermission, &[u8]) -> BodyResourcesResult,
     ) -> Self {
         Self {
             resource_source: AclResourceSource::Body(read),
@@ -185,7 +186,7 @@ impl RequiredPermission {
         }
     }
 
-    /// With the accounts of `plain_acl.yml`, only administrators may send it.
+    /// With the accounts of `plain_acl.yml`, only administrators may send the request.
     pub(super) const fn admin_only(self) -> Self {
         Self {
             needs_admin: true,
@@ -193,7 +194,8 @@ impl RequiredPermission {
         }
     }
 
-    /// With the accounts of `plain_acl.yml`, a signature is enough.
+    /// Requires the permissions only of ACL 2.0 users. With the accounts of `plain_acl.yml`, a
+    /// valid signature is enough.
     pub(super) const fn for_users(self) -> Self {
         Self {
             skips_plain_acl: true,
@@ -207,7 +209,7 @@ impl RequiredPermission {
             .or(self.cluster_actions)
     }
 
-    /// Whether no permission is enough for the request.
+    /// Whether only a super user may send the request, because no permission allows it.
     pub(super) fn needs_super_user(&self) -> bool {
         self.all_actions().is_empty() && !self.allows_any_user
     }
@@ -218,27 +220,29 @@ impl RequiredPermission {
         let changes = AclActionSet::CREATE
             .or(AclActionSet::UPDATE)
             .or(AclActionSet::DELETE);
-        let all = self.all_actions();
-        self.needs_admin && !self.is_inter_broker
-            || !all.intersects(messages) && all.intersects(changes)
+        let actions = self.all_actions();
+        let is_admin_only = self.needs_admin && !self.is_inter_broker;
+        is_admin_only || (!actions.intersects(messages) && actions.intersects(changes))
     }
 
-    /// What this request needs. `is_group` tells whether a consumer group exists.
-    fn access_request<'a>(
+    /// Returns the permissions that `request` needs. `group_exists` returns whether a consumer
+    /// group exists.
+    fn required_permissions<'a>(
         &self,
         authorizer: &'a Authorizer,
-        is_group: &dyn Fn(&str) -> bool,
+        group_exists: &dyn Fn(&str) -> bool,
         request: &'a RemotingCommand,
     ) -> RequiredAclPermissions<'a> {
         if self.skips_plain_acl && authorizer.is_plain() {
             return RequiredAclPermissions::default();
         }
-        let mut resources = self.named(request);
+
+        let mut resources = self.named_resources(request);
         for resource in &mut resources {
-            // One request creates groups and changes them.
+            // The same request code creates a group and updates an existing one.
             if resource.kind == AclResourceType::Group
                 && resource.actions == AclActionSet::CREATE
-                && is_group(&resource.name)
+                && group_exists(&resource.name)
             {
                 resource.actions = AclActionSet::UPDATE;
             }
@@ -248,6 +252,7 @@ impl RequiredPermission {
                 resource.actions = resource.actions.or(AclActionSet::SUB);
             }
         }
+
         if !self.cluster_actions.is_empty() {
             let cluster = authorizer.cluster().into();
             resources.push(resource(
@@ -256,6 +261,7 @@ impl RequiredPermission {
                 self.cluster_actions,
             ));
         }
+
         RequiredAclPermissions {
             resources,
             needs_admin: self.needs_admin,
@@ -263,8 +269,8 @@ impl RequiredPermission {
         }
     }
 
-    /// What this request needs on the topics and groups that it names.
-    fn named<'a>(&self, request: &'a RemotingCommand) -> AclResources<'a> {
+    /// Returns the topics and groups that `request` names, with the actions that it needs on them.
+    fn named_resources<'a>(&self, request: &'a RemotingCommand) -> AclResources<'a> {
         if let AclResourceSource::Body(read) = self.resource_source {
             // If the body cannot be read, the request will fail, and names nothing.
             return read(self, &request.body)
@@ -272,39 +278,50 @@ impl RequiredPermission {
                 .into_iter()
                 .collect();
         }
+
         let topic_field = match request.code {
             code::SEND_REPLY_MESSAGE_V2 => "b",
             code::GET_LITE_TOPIC_INFO | code::GET_LITE_CLIENT_INFO => "parentTopic",
             _ => "topic",
         };
-        let listed = request
-            .ext("topicList")
-            .filter(|_| request.code == code::GET_CONSUME_STATS);
-        let listed = listed.unwrap_or_default().split(TOPIC_LIST_SEPARATOR);
-        let topics = request.ext(topic_field).into_iter().chain(listed);
+        let topic_list = if request.code == code::GET_CONSUME_STATS {
+            request.ext("topicList").unwrap_or_default()
+        } else {
+            ""
+        };
+        let topics = request
+            .ext(topic_field)
+            .into_iter()
+            .chain(topic_list.split(TOPIC_LIST_SEPARATOR));
         let groups = GROUP_FIELDS.iter().filter_map(|name| request.ext(name));
+
         let mut resources = AclResources::new();
         let mut add = |kind, actions: AclActionSet, names: &mut dyn Iterator<Item = &'a str>| {
             if actions.is_empty() {
                 return;
             }
-            let before = resources.len();
-            let is_named = matches!(self.resource_source, AclResourceSource::Fields);
-            let names = names.filter(|name| is_named && !name.is_empty());
-            resources.extend(names.map(|name| resource(kind, name.into(), actions)));
-            if resources.len() == before && !self.resources_optional {
+
+            let previous_count = resources.len();
+            if matches!(self.resource_source, AclResourceSource::Fields) {
+                resources.extend(
+                    names
+                        .filter(|name| !name.is_empty())
+                        .map(|name| resource(kind, name.into(), actions)),
+                );
+            }
+            if resources.len() == previous_count && !self.resources_optional {
                 resources.push(resource(kind, UNNAMED.into(), actions));
             }
         };
+
         add(AclResourceType::Topic, self.topic_actions, &mut { topics });
         add(AclResourceType::Group, self.group_actions, &mut { groups });
         resources
     }
 }
 
-/// Topics and groups in a body.
-pub(super) type RequestBodyAclResourcesResult =
-    Result<Vec<RequestedAclResource<'static>>, json::JsonError>;
+/// The topics and groups that a request's body names, or the error from parsing the body.
+pub(super) type BodyResourcesResult = Result<Vec<RequestedAclResource<'static>>, json::JsonError>;
 
 fn topic(needs: &RequiredPermission, name: String) -> RequestedAclResource<'static> {
     resource(AclResourceType::Topic, name.into(), needs.topic_actions)
@@ -314,26 +331,26 @@ fn group(needs: &RequiredPermission, name: String) -> RequestedAclResource<'stat
     resource(AclResourceType::Group, name.into(), needs.group_actions)
 }
 
-pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResourcesResult {
+/// The resources in the body of LOCK_BATCH_MQ and UNLOCK_BATCH_MQ.
+pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
     let lock: LockBatchRequestBody = json::from_slice(body)?;
     let queues = lock.mq_set.into_iter();
-    let mut all: Vec<_> = queues.map(|queue| topic(needs, queue.topic)).collect();
-    all.push(group(needs, lock.consumer_group));
-    Ok(all)
+    let mut resources: Vec<_> = queues.map(|queue| topic(needs, queue.topic)).collect();
+    resources.push(group(needs, lock.consumer_group));
+    Ok(resources)
 }
 
-pub(super) fn of_assignment(
-    needs: &RequiredPermission,
-    body: &[u8],
-) -> RequestBodyAclResourcesResult {
-    let asked: QueryAssignmentRequestBody = json::from_slice(body)?;
+/// The resources in the body of QUERY_ASSIGNMENT.
+pub(super) fn of_assignment(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
+    let query: QueryAssignmentRequestBody = json::from_slice(body)?;
     Ok(vec![
-        topic(needs, asked.topic),
-        group(needs, asked.consumer_group),
+        topic(needs, query.topic),
+        group(needs, query.consumer_group),
     ])
 }
 
-pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResourcesResult {
+/// The resources in the body of UPDATE_AND_CREATE_TOPIC_LIST.
+pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
     let list: CreateTopicListRequestBody = json::from_slice(body)?;
     let configs = list.topic_config_list.into_iter();
     Ok(configs
@@ -341,12 +358,14 @@ pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> RequestBodyA
         .collect())
 }
 
-pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResourcesResult {
+/// The resources in the body of UPDATE_AND_CREATE_SUBSCRIPTIONGROUP.
+pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
     let config: SubscriptionGroupConfig = json::from_slice(body)?;
     Ok(of_group_config(needs, config))
 }
 
-/// The group, and the parent to which it is bound: that shows the parent's lite topics.
+/// The resources of a group's configuration: the group, and the parent topic that it is bound to,
+/// because the binding reveals the parent's lite topics.
 fn of_group_config(
     needs: &RequiredPermission,
     config: SubscriptionGroupConfig,
@@ -359,7 +378,8 @@ fn of_group_config(
         .collect()
 }
 
-pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> RequestBodyAclResourcesResult {
+/// The resources in the body of UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST.
+pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
     let list: SubscriptionGroupList = json::from_slice(body)?;
     let configs = list.group_config_list.into_iter();
     Ok(configs
@@ -367,53 +387,55 @@ pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> RequestBodyA
         .collect())
 }
 
-pub(super) fn of_deleted_topics(
-    needs: &RequiredPermission,
-    body: &[u8],
-) -> RequestBodyAclResourcesResult {
+/// The resources in the body of DELETE_TOPIC_IN_BROKER_LIST.
+pub(super) fn of_deleted_topics(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
     let list: DeleteTopicListRequestBody = json::from_slice(body)?;
     let names = list.topic_list.into_iter();
     Ok(names.map(|name| topic(needs, name)).collect())
 }
 
-pub(super) fn of_deleted_groups(
-    needs: &RequiredPermission,
-    body: &[u8],
-) -> RequestBodyAclResourcesResult {
+/// The resources in the body of DELETE_SUBSCRIPTION_GROUP_LIST.
+pub(super) fn of_deleted_groups(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
     let list: DeleteSubscriptionGroupListRequestBody = json::from_slice(body)?;
     let names = list.group_name_list.into_iter();
     Ok(names.map(|name| group(needs, name)).collect())
 }
 
-/// Finds out who has sent a request. `previous` is the principal of the connection's last request.
+/// Authenticates the sender of a request. `previous` caches the principal of the connection's last
+/// request.
 pub(super) fn authenticate(
     authorizer: &Authorizer,
     connection: &Connection,
     previous: &mut Option<Principal>,
     request: &RemotingRequestView<'_>,
 ) -> Result<Principal, RequestError> {
-    let mut signed = RequestSignatureFields::read(&request.header, request.body);
-    let user = signed.access_key();
+    let mut signature = RequestSignatureFields::read(&request.header, request.body);
+    let user = signature.access_key();
     let caller = ClaimedCallerIdentity {
         protocol: ClientProtocol::Remoting,
         address: connection.peer(),
         user: user.as_deref(),
     };
+
     let code = request.header.code;
-    let is_signed = |secret: &SigningKey| signed.is_signed_by(secret);
+    let is_signed = |secret: &SigningKey| signature.is_signed_by(secret);
     let peer = authorizer.authenticate(code, caller, is_signed, previous.as_ref())?;
-    previous.replace(peer.clone());
-    match signed.field(PRINCIPAL_ADDRESS) {
+    *previous = Some(peer.clone());
+
+    // A forwarded request names the client on whose behalf the peer sends it.
+    match signature.field(PRINCIPAL_ADDRESS) {
         None => Ok(peer),
         Some(address) => {
-            let user = signed.field(PRINCIPAL_USER).map(|user| user.to_cow());
+            let user = signature.field(PRINCIPAL_USER).map(|user| user.to_cow());
             peer.delegate(&address.to_cow(), user.as_deref())
         }
     }
 }
 
-/// The principal to name to another broker. While access control is turned on, that one may ask
-/// for a user before this broker does.
+/// Returns the principal on whose behalf a request is forwarded to another broker.
+///
+/// While access control is being turned on, the other broker may already require a user although
+/// this one does not. So the user of a signed request is authenticated here.
 pub(super) fn signer(
     broker: &BrokerState,
     connection: &Connection,
@@ -421,60 +443,70 @@ pub(super) fn signer(
     request: &RemotingRequestView<'_>,
 ) -> Principal {
     let request = request.as_sent();
-    let is_signed = principal.user().is_none() && request.header.ext_get(ACCESS_KEY).is_some();
-    let authorizer = is_signed.then(|| Authorizer::while_permissive(broker));
-    authorizer
-        .flatten()
-        .and_then(|authorizer| authenticate(&authorizer, connection, &mut None, request).ok())
-        .unwrap_or_else(|| principal.clone())
+    let has_unverified_signature =
+        principal.user().is_none() && request.header.ext_get(ACCESS_KEY).is_some();
+    if has_unverified_signature
+        && let Some(authorizer) = Authorizer::while_permissive(broker)
+        && let Ok(authenticated) = authenticate(&authorizer, connection, &mut None, request)
+    {
+        return authenticated;
+    }
+    principal.clone()
 }
 
-/// The client's address in a request that was forwarded to a broker without access control. A broker
-/// that signs would vouch for it to others, so it believes only a super user.
+/// Returns the client's address from a request that was forwarded to a broker without access
+/// control.
+///
+/// A broker that signs its own requests would vouch for this address to other brokers, so it
+/// accepts the address only from a super user.
 #[cold]
 pub(super) fn forwarded_address(
     broker: &BrokerState,
     request: &RemotingRequestView<'_>,
 ) -> Option<SocketAddr> {
-    let mut signed = RequestSignatureFields::read(&request.header, request.body);
+    let mut signature = RequestSignatureFields::read(&request.header, request.body);
     if broker.node.settings.inner_client_credentials.is_some() {
-        let user = signed.access_key();
+        let user = signature.access_key();
         let users = &broker.metadata.users;
-        let sender = users.authenticate(user.as_deref(), |secret| signed.is_signed_by(secret));
+        let sender = users.authenticate(user.as_deref(), |secret| signature.is_signed_by(secret));
         sender.ok().filter(|sender| sender.is_super())?;
     }
-    signed.field(PRINCIPAL_ADDRESS)?.to_cow().parse().ok()
+    signature.field(PRINCIPAL_ADDRESS)?.to_cow().parse().ok()
 }
 
-/// Decides whether a request may be served, by its row in the table of requests. Its handler must
-/// get this same value.
+/// Authorizes a request by its row in the table of requests. The handler must be given this same
+/// `request`, so that it serves exactly what was authorized.
 pub(super) fn check(
     authorizer: &Authorizer,
     principal: &Principal,
     request: &RemotingCommand,
     needs: RequiredPermission,
-    is_group: &dyn Fn(&str) -> bool,
+    group_exists: &dyn Fn(&str) -> bool,
 ) -> Result<(), RequestError> {
     if needs.is_typed() {
         return Ok(());
     }
-    let wanted = needs.access_request(authorizer, is_group, request);
-    // Requests about users and their permissions.
-    let user = request.ext("username").or(request.ext("subject"));
-    let refused = || user.map_or_else(|| names_of(&wanted.resources), quoted);
-    principal.check(request.code, || wanted.clone(), refused)?;
+
+    let required = needs.required_permissions(authorizer, group_exists, request);
+    // Requests about users and their permissions name a user instead of a resource.
+    let target_user = request.ext("username").or(request.ext("subject"));
+    let describe_target = || target_user.map_or_else(|| names_of(&required.resources), quoted);
+    principal.check(request.code, || required.clone(), describe_target)?;
+
     if needs.is_administrative() {
-        let named = wanted
+        let target_names: Vec<&str> = required
             .resources
             .iter()
-            .filter(|one| one.kind != AclResourceType::Cluster);
-        let named: Vec<&str> = named.map(|one| &*one.name).chain(user).collect();
-        let what = (code::name(request.code), request.code);
+            .filter(|resource| resource.kind != AclResourceType::Cluster)
+            .map(|resource| &*resource.name)
+            .chain(target_user)
+            .collect();
+        let operation = (code::name(request.code), request.code);
         audit(
             principal.address(),
             principal.user(),
-            what,
-            &named.join(","),
+            operation,
+            &target_names.join(","),
             &Ok(()),
         );
     }

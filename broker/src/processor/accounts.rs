@@ -1,5 +1,5 @@
-//! Requests of the tools for the accounts of `plain_acl.yml`: 50 to 53. The responses are those of
-//! 4.9.
+//! Requests 50 to 53, with which tools manage the accounts of `plain_acl.yml`. The responses match
+//! those of RocketMQ 4.9.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,15 +15,27 @@ const UPDATE_FAILED: i32 = 209;
 const DELETE_FAILED: i32 = 210;
 const WHITE_LIST_FAILED: i32 = 211;
 
-/// The accounts, or a refusal with this code.
-fn acl(broker: &BrokerState, failed: i32) -> Result<&Arc<PlainAclManager>, RequestError> {
-    let none = || RequestError::new(failed, "this broker has no accounts: aclEnable is false");
-    broker.node.acl.as_ref().ok_or_else(none)
+/// Returns the accounts, or an error with the code `error_code` if `aclEnable` is off.
+fn acl(broker: &BrokerState, error_code: i32) -> Result<&Arc<PlainAclManager>, RequestError> {
+    let disabled = || {
+        RequestError::new(
+            error_code,
+            "this broker has no accounts: aclEnable is false",
+        )
+    };
+    broker.node.acl.as_ref().ok_or_else(disabled)
 }
 
-fn edit(broker: &BrokerState, edit: PlainAclEdit, failed: i32, what: &str) -> RequestHandlerResult {
-    let done = acl(broker, failed)?.edit(edit, broker.node.clock.now_ms());
-    done.map_err(|reason| RequestError::new(failed, format!("{what} failed: {reason}")))?;
+fn edit(
+    broker: &BrokerState,
+    edit: PlainAclEdit,
+    error_code: i32,
+    description: &str,
+) -> RequestHandlerResult {
+    let result = acl(broker, error_code)?.edit(edit, broker.node.clock.now_ms());
+    result.map_err(|reason| {
+        RequestError::new(error_code, format!("{description} failed: {reason}"))
+    })?;
     ok()
 }
 
@@ -38,6 +50,7 @@ pub(super) fn update_account(
         Some(text.split(',').map(str::to_owned).collect())
     };
     let text = |name: &str| request.ext(name).map(str::to_owned);
+
     let account: PlainAccessConfig = if request.body.is_empty() {
         PlainAccessConfig {
             access_key: request.text("accessKey")?.to_owned(),
@@ -52,8 +65,14 @@ pub(super) fn update_account(
     } else {
         body(request)?
     };
-    let what = format!("the update of the account {}", account.access_key);
-    edit(broker, PlainAclEdit::Account(account), UPDATE_FAILED, &what)
+
+    let description = format!("the update of the account {}", account.access_key);
+    edit(
+        broker,
+        PlainAclEdit::Account(account),
+        UPDATE_FAILED,
+        &description,
+    )
 }
 
 /// DELETE_ACL_CONFIG (51).
@@ -62,8 +81,13 @@ pub(super) fn delete_account(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let key = request.text("accessKey")?.to_owned();
-    let what = format!("the deletion of the account {key}");
-    edit(broker, PlainAclEdit::Delete(key), DELETE_FAILED, &what)
+    let description = format!("the deletion of the account {key}");
+    edit(
+        broker,
+        PlainAclEdit::Delete(key),
+        DELETE_FAILED,
+        &description,
+    )
 }
 
 /// UPDATE_GLOBAL_WHITE_ADDRS_CONFIG (53).
@@ -71,7 +95,7 @@ pub(super) fn update_white_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let list = request
+    let addresses = request
         .text_or_blank("globalWhiteAddrs")
         .split(',')
         .map(str::trim)
@@ -79,10 +103,11 @@ pub(super) fn update_white_list(
     let file = request
         .ext("aclFileFullPath")
         .filter(|path| !path.is_empty());
-    let white = PlainAclEdit::White(list.map(str::to_owned).collect(), file.map(Into::into));
+
+    let change = PlainAclEdit::White(addresses.map(str::to_owned).collect(), file.map(Into::into));
     edit(
         broker,
-        white,
+        change,
         WHITE_LIST_FAILED,
         "the update of the white list",
     )
@@ -92,15 +117,19 @@ pub(super) fn update_white_list(
 pub(super) fn get_versions(broker: &Arc<BrokerState>, _: &RemotingCommand) -> RequestHandlerResult {
     let versions = acl(broker, response_code::SYSTEM_ERROR)?.versions();
     // The main file comes last.
-    let main = versions.last().map(|(_, version)| *version);
-    let all: BTreeMap<String, _> = versions
+    let main_version = versions.last().map(|(_, version)| *version);
+    let versions_by_path: BTreeMap<String, _> = versions
         .iter()
         .map(|(path, version)| (path.to_string_lossy().into_owned(), version))
         .collect();
+
     let settings = &broker.node.settings.raw_config;
     Ok(RemotingCommand::response(response_code::SUCCESS)
-        .with_ext("version", json::to_string(&main.unwrap_or_default()))
-        .with_ext("allAclFileVersion", json::to_string(&all))
+        .with_ext(
+            "version",
+            json::to_string(&main_version.unwrap_or_default()),
+        )
+        .with_ext("allAclFileVersion", json::to_string(&versions_by_path))
         .with_ext("brokerName", &settings.broker_name)
         .with_ext("brokerAddr", broker.node.address())
         .with_ext("clusterName", &settings.broker_cluster_name))

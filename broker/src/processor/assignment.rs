@@ -18,93 +18,113 @@ use super::handler::{RequestError, RequestHandlerResult, body, invalid, ok, ok_j
 const POP: &str = "POP";
 const PULL: &str = "PULL";
 
-/// QUERY_ASSIGNMENT (400). A response without a list tells the consumer to keep what it has.
+/// QUERY_ASSIGNMENT (400). A response without a list tells the consumer to keep its current queues.
 pub(super) async fn query_assignment(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    let asked: QueryAssignmentRequestBody = body(&request)?;
-    let topic = broker.metadata.topics.get(&asked.topic);
+    let query: QueryAssignmentRequestBody = body(&request)?;
+    let topic = broker.metadata.topics.get(&query.topic);
     if topic.is_some_and(|topic| topic.config.mapping_detail.is_some()) {
         return Err(RequestError::system_error(format!(
             "the broker does not assign the queues of the static topic {}: let the consumers rebalance themselves",
-            asked.topic
+            query.topic
         )));
     }
+
     let config = broker.node.config();
-    let mode = mode(&broker, &asked.topic, &asked.consumer_group);
-    let Some(queues) = queues(&broker, &asked.topic).await else {
+    let mode = mode(&broker, &query.topic, &query.consumer_group);
+    let Some(queues) = readable_queues(&broker, &query.topic).await else {
         return ok_text("{}".to_owned());
     };
-    let assigned = if asked.message_model == MessageModel::Broadcasting
-        || !config.server_load_balancer_enable
-    {
+
+    let gets_all_queues =
+        query.message_model == MessageModel::Broadcasting || !config.server_load_balancer_enable;
+    let assigned_queues = if gets_all_queues {
         Some(queues.into_iter().collect())
     } else {
-        let members = broker.clients.consumers.group(&asked.consumer_group);
-        let members = members.map(|members| members.client_ids());
-        members.and_then(|members| {
-            let members: Vec<&str> = members.iter().map(|id| &**id).collect();
-            let strategy = AllocateStrategy::of(&asked.strategy_name)?;
-            let share = match &*mode.mode {
-                POP => Some(mode.pop_share_queue_num),
-                _ => None,
-            };
-            Some(assign(strategy, &queues, &members, &asked.client_id, share))
-        })
+        balanced_queues(&broker, &query, &mode, &queues)
     };
-    let Some(assigned) = assigned else {
+    let Some(assigned_queues) = assigned_queues else {
         return ok_text("{}".to_owned());
     };
+
     let assignment = |message_queue| MessageQueueAssignment {
         attachments: None,
         message_queue,
         mode: mode.mode.clone(),
     };
     ok_json(&QueryAssignmentResponseBody {
-        message_queue_assignments: assigned.into_iter().map(assignment).collect(),
+        message_queue_assignments: assigned_queues.into_iter().map(assignment).collect(),
     })
 }
 
-/// How a group consumes a topic. Retries of pulls are always pulled.
+/// Returns the consumer's share of `queues`, or `None` if its group has no members here or its
+/// strategy is unknown.
+fn balanced_queues(
+    broker: &BrokerState,
+    query: &QueryAssignmentRequestBody,
+    mode: &SetMessageRequestModeRequestBody,
+    queues: &[MessageQueue],
+) -> Option<BTreeSet<MessageQueue>> {
+    let client_ids = broker
+        .clients
+        .consumers
+        .group(&query.consumer_group)?
+        .client_ids();
+    let members: Vec<&str> = client_ids.iter().map(|id| &**id).collect();
+    let strategy = AllocateStrategy::of(&query.strategy_name)?;
+    let pop_share = (&*mode.mode == POP).then_some(mode.pop_share_queue_num);
+    Some(assign(
+        strategy,
+        queues,
+        &members,
+        &query.client_id,
+        pop_share,
+    ))
+}
+
+/// Returns whether a group pops or pulls a topic. The retry topics of pull consumers are always
+/// pulled.
 pub(crate) fn mode(
     broker: &BrokerState,
     topic: &str,
     group: &str,
 ) -> SetMessageRequestModeRequestBody {
     let config = broker.node.config();
-    let by_default = || SetMessageRequestModeRequestBody {
-        consumer_group: group.to_owned(),
-        mode: if config
+    let default_mode = || {
+        let pops = config
             .default_message_request_mode
             .eq_ignore_ascii_case(POP)
-            && !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
-        {
-            POP.to_owned()
-        } else {
-            PULL.to_owned()
-        },
-        pop_share_queue_num: config.default_pop_share_queue_num,
-        topic: topic.to_owned(),
+            && !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX);
+        let mode = if pops { POP } else { PULL };
+        SetMessageRequestModeRequestBody {
+            consumer_group: group.to_owned(),
+            mode: mode.to_owned(),
+            pop_share_queue_num: config.default_pop_share_queue_num,
+            topic: topic.to_owned(),
+        }
     };
+
     broker
         .metadata
         .request_modes
         .get(topic, group)
-        .unwrap_or_else(by_default)
+        .unwrap_or_else(default_mode)
 }
 
-/// All queues from which consumers may read, in order. Without name servers, those of this broker.
-async fn queues(broker: &BrokerState, topic: &str) -> Option<Vec<MessageQueue>> {
+/// Returns all readable queues of a topic, in order. If the name servers provide no route, it
+/// returns only this broker's queues.
+async fn readable_queues(broker: &BrokerState, topic: &str) -> Option<Vec<MessageQueue>> {
     if let Some(route) = broker.routes.topic_route(topic).await {
-        return Some(readable(&route, topic));
+        return Some(readable_queues_of_route(&route, topic));
     }
-    let known = broker.metadata.topics.get(topic)?;
+    let local_topic = broker.metadata.topics.get(topic)?;
     let queue = |id| MessageQueue::new(topic, broker.node.name(), id);
-    Some((0..known.config.read_queue_nums).map(queue).collect())
+    Some((0..local_topic.config.read_queue_nums).map(queue).collect())
 }
 
-fn readable(route: &TopicRouteData, topic: &str) -> Vec<MessageQueue> {
+fn readable_queues_of_route(route: &TopicRouteData, topic: &str) -> Vec<MessageQueue> {
     let readable = route
         .queue_datas
         .iter()
@@ -118,7 +138,7 @@ fn readable(route: &TopicRouteData, topic: &str) -> Vec<MessageQueue> {
     queues.into_iter().collect()
 }
 
-/// How queues are divided. Upstream's broker knows the same two.
+/// How queues are divided among consumers. Upstream's broker supports the same two strategies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AllocateStrategy {
     Average,
@@ -134,46 +154,65 @@ impl AllocateStrategy {
         }
     }
 
-    /// The queues of the member at this place.
-    fn allocate(self, queues: &[MessageQueue], members: usize, at: usize) -> Vec<MessageQueue> {
+    /// Returns the queues of the member at `index`, out of `member_count` members.
+    fn allocate(
+        self,
+        queues: &[MessageQueue],
+        member_count: usize,
+        index: usize,
+    ) -> Vec<MessageQueue> {
         match self {
-            Self::Circle => queues.iter().skip(at).step_by(members).cloned().collect(),
+            Self::Circle => queues
+                .iter()
+                .skip(index)
+                .step_by(member_count)
+                .cloned()
+                .collect(),
             Self::Average => {
-                let each = queues.len() / members;
-                let rest = queues.len() % members;
-                let begin = at * each + at.min(rest);
-                let count = each + usize::from(at < rest);
+                let per_member = queues.len() / member_count;
+                let remainder = queues.len() % member_count;
+                let begin = index * per_member + index.min(remainder);
+                let count = per_member + usize::from(index < remainder);
                 queues[begin..begin + count].to_vec()
             }
         }
     }
 }
 
-/// The queues of a consumer (upstream `QueryAssignmentProcessor`). `share` is set for pops:
-/// consumers that pop can share queues, so each may also have those of the next members.
+/// Returns the queues of a consumer (upstream `QueryAssignmentProcessor`).
+///
+/// `pop_share` is set for consumers that pop. They can share queues, so each one also gets the
+/// queues of that many following members.
 fn assign(
     strategy: AllocateStrategy,
     queues: &[MessageQueue],
     members: &[&str],
     client_id: &str,
-    share: Option<i32>,
+    pop_share: Option<i32>,
 ) -> BTreeSet<MessageQueue> {
-    let shares = share.and_then(|share| usize::try_from(share).ok());
-    let shares = shares.filter(|shares| *shares > 0 && shares + 1 < members.len());
-    if share.is_some() && shares.is_none() {
-        let any = |queue: &MessageQueue| MessageQueue::new(&*queue.topic, &*queue.broker_name, -1);
-        return queues.iter().map(any).collect();
+    let neighbor_count = pop_share
+        .and_then(|share| usize::try_from(share).ok())
+        .filter(|count| *count > 0 && count + 1 < members.len());
+    if pop_share.is_some() && neighbor_count.is_none() {
+        // All members share all queues. The id -1 stands for any queue of a broker.
+        let any_queue =
+            |queue: &MessageQueue| MessageQueue::new(&*queue.topic, &*queue.broker_name, -1);
+        return queues.iter().map(any_queue).collect();
     }
-    let Some(at) = members.iter().position(|member| *member == client_id) else {
+
+    let Some(position) = members.iter().position(|member| *member == client_id) else {
         return BTreeSet::new();
     };
-    if shares.is_some() && members.len() > queues.len() {
-        // Each member gets a queue.
-        let one = at.checked_rem(queues.len()).map(|at| queues[at].clone());
-        return one.into_iter().collect();
+    if neighbor_count.is_some() && members.len() > queues.len() {
+        // There are more members than queues, but each member still gets one queue.
+        let queue = position
+            .checked_rem(queues.len())
+            .map(|index| queues[index].clone());
+        return queue.into_iter().collect();
     }
-    (at..=at + shares.unwrap_or(0))
-        .flat_map(|at| strategy.allocate(queues, members.len(), at % members.len()))
+
+    (position..=position + neighbor_count.unwrap_or(0))
+        .flat_map(|index| strategy.allocate(queues, members.len(), index % members.len()))
         .collect()
 }
 
@@ -198,6 +237,7 @@ pub(crate) fn set_message_request_mode(
             mode.mode
         )));
     }
+
     let auto_create = broker.node.config().auto_create_subscription_group;
     if broker
         .metadata
@@ -210,6 +250,7 @@ pub(crate) fn set_message_request_mode(
             "subscription group does not exist",
         ));
     }
+
     tracing::info!(
         topic = mode.topic,
         group = mode.consumer_group,
@@ -239,7 +280,7 @@ mod tests {
         assert_eq!(of(AllocateStrategy::Circle, &three, "b", None), [1, 4, 7]);
         assert!(of(AllocateStrategy::Average, &three, "d", None).is_empty());
 
-        // Who pops gets a queue that stands for all of its broker.
+        // A consumer that pops gets a queue that stands for all queues of its broker.
         for share in [-1, 0, 2, 9] {
             assert_eq!(
                 of(AllocateStrategy::Average, &three, "a", Some(share)),

@@ -13,7 +13,7 @@ use protocol::quota::{ATTRIBUTE_PREFIX, QuotaKind};
 
 use crate::request_error::RequestError;
 
-type TopicOrGroupAttributes = BTreeMap<String, String>;
+type Attributes = BTreeMap<String, String>;
 
 /// Why a change of attributes is refused.
 #[derive(Debug, thiserror::Error)]
@@ -50,13 +50,14 @@ impl From<AttributeChangeError> for RequestError {
     }
 }
 
-pub(super) struct TopicOrGroupAttributeSpec {
+/// An attribute that topics or consumer groups may have, and the rules for its value.
+pub(super) struct AttributeSpec {
     name: &'static str,
     is_changeable: bool,
     validate_value: fn(&str) -> Result<(), AttributeChangeError>,
 }
 
-impl TopicOrGroupAttributeSpec {
+impl AttributeSpec {
     const fn changeable(
         name: &'static str,
         check: fn(&str) -> Result<(), AttributeChangeError>,
@@ -71,19 +72,19 @@ impl TopicOrGroupAttributeSpec {
 
 /// The attributes of upstream `TopicAttributes`. Error texts list the allowed values in upstream's
 /// order.
-const TOPIC_ATTRIBUTES: &[TopicOrGroupAttributeSpec] = &[
-    TopicOrGroupAttributeSpec {
+const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
+    AttributeSpec {
         name: "queue.type",
         is_changeable: false,
         validate_value: |value| one_of(value, &["BatchCQ", "SimpleCQ"]),
     },
-    TopicOrGroupAttributeSpec {
+    AttributeSpec {
         name: "cleanup.policy",
         is_changeable: false,
         validate_value: |value| one_of(value, &["COMPACTION", "DELETE"]),
     },
-    TopicOrGroupAttributeSpec::changeable("message.type", |value| match value {
-        // Of 5.4 and newer. The text of the error is that of 5.3.
+    AttributeSpec::changeable("message.type", |value| match value {
+        // These types exist since 5.4. The error text is still that of 5.3, which omits them.
         "PRIORITY" | lite::MESSAGE_TYPE => Ok(()),
         _ => one_of(
             value,
@@ -97,59 +98,58 @@ const TOPIC_ATTRIBUTES: &[TopicOrGroupAttributeSpec] = &[
             ],
         ),
     }),
-    TopicOrGroupAttributeSpec::changeable("reserve.time", |value| in_range(value, -1, i64::MAX)),
-    TopicOrGroupAttributeSpec::changeable(lite::EXPIRATION, |value| {
+    AttributeSpec::changeable("reserve.time", |value| in_range(value, -1, i64::MAX)),
+    AttributeSpec::changeable(lite::EXPIRATION, |value| {
         in_range(value, -1, lite::MAX_EXPIRATION_MINUTES)
     }),
-    // Our own. Brokers write the last two, and tools that copy a topic send them along.
-    TopicOrGroupAttributeSpec::changeable(ORDER_PLACEMENT, |value| {
+    // Our own attributes. Brokers set the last two, but tools that copy a topic send them too.
+    AttributeSpec::changeable(ORDER_PLACEMENT, |value| {
         one_of(value, &[PLACEMENT_CLUSTER, PLACEMENT_BROKER])
     }),
-    TopicOrGroupAttributeSpec::changeable(ORDER_QUEUES, |value| {
+    AttributeSpec::changeable(ORDER_QUEUES, |value| {
         match value.parse::<OrderTopicQueueCounts>() {
             Ok(_) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }),
-    TopicOrGroupAttributeSpec::changeable(ORDER_WRITER, |_| Ok(())),
+    AttributeSpec::changeable(ORDER_WRITER, |_| Ok(())),
 ];
 
 /// Our own attributes, one for each [`QuotaKind`].
-const QUOTA_ATTRIBUTE: TopicOrGroupAttributeSpec =
-    TopicOrGroupAttributeSpec::changeable(ATTRIBUTE_PREFIX, |value| {
-        match value.parse::<NonZeroU64>() {
-            Ok(_) => Ok(()),
-            Err(_) => Err(AttributeChangeError::InvalidQuota(value.to_owned())),
-        }
-    });
+const QUOTA_ATTRIBUTE: AttributeSpec = AttributeSpec::changeable(ATTRIBUTE_PREFIX, |value| {
+    match value.parse::<NonZeroU64>() {
+        Ok(_) => Ok(()),
+        Err(_) => Err(AttributeChangeError::InvalidQuota(value.to_owned())),
+    }
+});
 
 /// The attributes of upstream `SubscriptionGroupAttributes`.
-const GROUP_ATTRIBUTES: &[TopicOrGroupAttributeSpec] = &[
-    TopicOrGroupAttributeSpec::changeable("priority.factor", |value| in_range(value, 0, 100)),
-    TopicOrGroupAttributeSpec::changeable(lite::BIND_TOPIC, |value| Ok(validate_name(value)?)),
-    TopicOrGroupAttributeSpec::changeable(lite::SUB_MODEL, |value| {
+const GROUP_ATTRIBUTES: &[AttributeSpec] = &[
+    AttributeSpec::changeable("priority.factor", |value| in_range(value, 0, 100)),
+    AttributeSpec::changeable(lite::BIND_TOPIC, |value| Ok(validate_name(value)?)),
+    AttributeSpec::changeable(lite::SUB_MODEL, |value| {
         one_of(value, &[lite::SHARED, lite::EXCLUSIVE])
     }),
-    TopicOrGroupAttributeSpec::changeable(lite::CLIENT_QUOTA, |value| {
-        in_range(value, -1, i64::MAX)
-    }),
-    TopicOrGroupAttributeSpec::changeable(lite::CLIENT_MAX_EVENT_COUNT, |value| {
+    AttributeSpec::changeable(lite::CLIENT_QUOTA, |value| in_range(value, -1, i64::MAX)),
+    AttributeSpec::changeable(lite::CLIENT_MAX_EVENT_COUNT, |value| {
         in_range(value, 10, i64::MAX)
     }),
-    TopicOrGroupAttributeSpec::changeable(lite::RESET_OFFSET_EXCLUSIVE, boolean),
-    TopicOrGroupAttributeSpec::changeable(lite::RESET_OFFSET_UNSUBSCRIBE, boolean),
-    TopicOrGroupAttributeSpec::changeable(lite::WILDCARD, |_| Ok(())),
+    AttributeSpec::changeable(lite::RESET_OFFSET_EXCLUSIVE, boolean),
+    AttributeSpec::changeable(lite::RESET_OFFSET_UNSUBSCRIBE, boolean),
+    AttributeSpec::changeable(lite::WILDCARD, |_| Ok(())),
 ];
 
-pub(super) fn of_topics(key: &str) -> Option<&'static TopicOrGroupAttributeSpec> {
-    let known = TOPIC_ATTRIBUTES.iter().find(|spec| spec.name == key);
-    known.or_else(|| QuotaKind::of_attribute(key).map(|_| &QUOTA_ATTRIBUTE))
+/// Finds the topic attribute with this key.
+pub(super) fn of_topics(key: &str) -> Option<&'static AttributeSpec> {
+    let spec_of_key = TOPIC_ATTRIBUTES.iter().find(|spec| spec.name == key);
+    spec_of_key.or_else(|| QuotaKind::of_attribute(key).map(|_| &QUOTA_ATTRIBUTE))
 }
 
-pub(super) fn of_groups(key: &str) -> Option<&'static TopicOrGroupAttributeSpec> {
-    let known = GROUP_ATTRIBUTES.iter().find(|spec| spec.name == key);
+/// Finds the consumer group attribute with this key.
+pub(super) fn of_groups(key: &str) -> Option<&'static AttributeSpec> {
+    let spec_of_key = GROUP_ATTRIBUTES.iter().find(|spec| spec.name == key);
     let quota = QuotaKind::of_attribute(key).filter(|kind| !kind.is_for_sends());
-    known.or(quota.map(|_| &QUOTA_ATTRIBUTE))
+    spec_of_key.or(quota.map(|_| &QUOTA_ATTRIBUTE))
 }
 
 fn one_of(value: &str, allowed: &'static [&'static str]) -> Result<(), AttributeChangeError> {
@@ -172,8 +172,9 @@ fn in_range(value: &str, min: i64, max: i64) -> Result<(), AttributeChangeError>
     }
 }
 
-/// Changes that a request has as a map, in the form of a single topic's request.
-pub(super) fn changes(map: &TopicOrGroupAttributes) -> String {
+/// Converts a map of changes, as request bodies have it, to the comma-separated form that [`alter`]
+/// takes.
+pub(super) fn changes(map: &Attributes) -> String {
     let change = |(key, value): (&String, &String)| {
         if key.starts_with('-') {
             key.clone()
@@ -184,7 +185,7 @@ pub(super) fn changes(map: &TopicOrGroupAttributes) -> String {
     map.iter().map(change).collect::<Vec<_>>().join(",")
 }
 
-/// The values that these changes give to an attribute.
+/// Returns the values that the comma-separated `change` assigns to the attribute `key`.
 pub(super) fn values_set<'a>(change: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {
     parts(change)
         .filter_map(move |part| part.strip_prefix('+')?.strip_prefix(key)?.strip_prefix('='))
@@ -195,45 +196,47 @@ fn parts(change: &str) -> impl Iterator<Item = &str> {
     parts.filter(|part| !part.is_empty())
 }
 
-/// Applies changes, which commas separate (upstream `AttributeUtil.alterCurrentAttributes`).
-/// `current` is `None` for a new topic or group. An empty change alters nothing.
+/// Applies comma-separated changes (upstream `AttributeUtil.alterCurrentAttributes`). `current` is
+/// `None` for a new topic or group. An empty change alters nothing.
 pub(super) fn alter(
-    find: fn(&str) -> Option<&'static TopicOrGroupAttributeSpec>,
-    current: Option<TopicOrGroupAttributes>,
+    find: fn(&str) -> Option<&'static AttributeSpec>,
+    current: Option<Attributes>,
     change: &str,
-) -> Result<TopicOrGroupAttributes, AttributeChangeError> {
-    let known =
+) -> Result<Attributes, AttributeChangeError> {
+    let spec_of =
         |key: &str| find(key).ok_or_else(|| AttributeChangeError::UnsupportedKey(key.to_owned()));
     let unchangeable = |key: &str| AttributeChangeError::Unchangeable(key.to_owned());
+
     let is_new = current.is_none();
-    let mut result = current.unwrap_or_default();
+    let mut attributes = current.unwrap_or_default();
     for part in parts(change) {
         if let Some(pair) = part.strip_prefix('+') {
             let (key, value) = pair
                 .split_once('=')
                 .ok_or_else(|| AttributeChangeError::MissingValue(part.to_owned()))?;
-            let attribute = known(key)?;
+            let attribute = spec_of(key)?;
             if !is_new && !attribute.is_changeable {
                 return Err(unchangeable(key));
             }
             (attribute.validate_value)(value)?;
-            result.insert(key.to_owned(), value.to_owned());
+            attributes.insert(key.to_owned(), value.to_owned());
         } else if let Some(key) = part.strip_prefix('-') {
-            let attribute = known(key)?;
+            let attribute = spec_of(key)?;
             if is_new {
                 return Err(AttributeChangeError::RemovalAtCreation(key.to_owned()));
             }
             if !attribute.is_changeable {
                 return Err(unchangeable(key));
             }
-            if result.remove(key).is_none() {
+            if attributes.remove(key).is_none() {
                 return Err(AttributeChangeError::NonexistentKey(key.to_owned()));
             }
         } else {
             return Err(AttributeChangeError::MissingSign(part.to_owned()));
         }
     }
-    Ok(result)
+
+    Ok(attributes)
 }
 
 #[cfg(test)]

@@ -18,9 +18,11 @@ use crate::authorization::{
 };
 use crate::pull::subscription;
 
-/// HEART_BEAT (34). It runs on the connection's own task, as its close does, so nothing is
-/// registered after the close. The ext fields of 5.x's second version are left out of the response,
-/// which switches it off.
+/// HEART_BEAT (34).
+///
+/// It runs on the connection's own task, as the handling of a close does, so nothing is registered
+/// after the close. The response omits the ext fields of 5.x's heartbeat V2, which makes clients
+/// stay with V1.
 pub(crate) fn heartbeat(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -37,6 +39,7 @@ pub(crate) fn heartbeat(
         version: request.version,
         last_heartbeat_at: broker.node.clock.monotonic(),
     };
+
     broker.clients.connections.insert(connection);
     register(broker, &heartbeat, &info)?;
     ok()
@@ -48,20 +51,22 @@ impl AccessControlledRequest for HeartbeatData {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        let mut all = AclResources::new();
+        let mut resources = AclResources::new();
         for consumer in &self.consumer_data_set {
-            all.extend(consumer.subscription_data_set.iter().map(|subscription| {
+            resources.extend(consumer.subscription_data_set.iter().map(|subscription| {
                 let topic = subscription.topic.as_str().into();
                 resource(AclResourceType::Topic, topic, AclActionSet::SUB)
             }));
-            all.push(joined(&consumer.group_name));
+            resources.push(joined(&consumer.group_name));
         }
-        all
+        resources
     }
 }
 
-/// Adds a client of either protocol to its groups. Fails if the tables have no room for one of
-/// them; the others are joined, so that what the client has does not expire.
+/// Adds a remoting or gRPC client to its groups.
+///
+/// Fails if the client tables have no room for one of the groups. The client still joins the
+/// others, so that its existing registrations do not expire.
 pub(crate) fn register(
     broker: &Arc<BrokerState>,
     heartbeat: &Authorized<HeartbeatData>,
@@ -75,14 +80,16 @@ pub(crate) fn register(
             .ok_or_else(no_room)?,
         ..info.clone()
     };
+
     let mut outcome = Ok(());
     for data in &heartbeat.consumer_data_set {
-        if !(ledger.admit_consumer(connection, data)
-            && register_consumer(broker, data, info.clone()))
-        {
+        let is_registered = ledger.admit_consumer(connection, data)
+            && register_consumer(broker, data, info.clone());
+        if !is_registered {
             outcome = Err(no_room());
         }
     }
+
     for data in &heartbeat.producer_data_set {
         let group = &data.group_name;
         if ledger.admit(
@@ -97,13 +104,14 @@ pub(crate) fn register(
     outcome
 }
 
-/// The refusal if the tables of clients are full, or this client has its share.
+/// The error for when the client tables are full, or a client has used up its share of them.
 pub(crate) fn no_room() -> RequestError {
     let remark = "[OVERLOAD]no room for the groups and subscriptions of this client";
     RequestError::new(response_code::SYSTEM_BUSY, remark)
 }
 
-/// Returns false if there is no room for one of the subscriptions.
+/// Adds a consumer to its group and creates the group's retry topic. Returns false if there is no
+/// room for one of the subscriptions.
 fn register_consumer(
     broker: &Arc<BrokerState>,
     data: &ConsumerData,
@@ -121,19 +129,21 @@ fn register_consumer(
         );
         return true;
     };
+
     // A slave copies its topics from the master, and the master gets this heartbeat too.
     if group.retry_queue_nums > 0 && broker.node.is_master() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", data.group_name);
-        let made = broker.metadata.topics.create_for_group(
+        let created = broker.metadata.topics.create_for_group(
             &topic,
             group.retry_queue_nums,
             perm::READ | perm::WRITE,
             data.unit_mode,
         );
-        if let Err(error) = made {
-            tracing::warn!(topic, %error, "the retry topic is made with the next heartbeat");
+        if let Err(error) = created {
+            tracing::warn!(topic, %error, "cannot create the retry topic; the next heartbeat tries again");
         }
     }
+
     let registration = broker.clients.consumers.register(data, info);
     if registration.may_have_unsubscribed_topic {
         broker
@@ -161,16 +171,18 @@ pub(crate) fn unregister_client(
             .producers
             .unregister(producer_group, connection.id());
     }
+
     let consumer_group = request.text_or_blank("consumerGroup");
-    for ended in [
+    for registration in [
         ConnectionRegistrationItem::Producer(producer_group.to_owned()),
         ConnectionRegistrationItem::Consumer(consumer_group.to_owned()),
     ] {
         broker
             .clients
             .registration_memory
-            .release(connection.id(), &ended);
+            .release(connection.id(), &registration);
     }
+
     if !consumer_group.is_empty()
         && broker
             .clients
@@ -182,7 +194,7 @@ pub(crate) fn unregister_client(
             client = request.text_or_blank("clientID"),
             "a consumer unregistered"
         );
-        if notifies(broker, consumer_group) {
+        if notifies_members(broker, consumer_group) {
             notify_members(broker, consumer_group);
         }
     }
@@ -216,7 +228,7 @@ pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
         .connection_closed(connection);
     broker.clients.producers.connection_closed(connection);
     for group in broker.clients.consumers.connection_closed(connection) {
-        if notifies(broker, &group) {
+        if notifies_members(broker, &group) {
             notify_members(broker, &group);
         }
     }
@@ -227,26 +239,30 @@ pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
 pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
     let now = broker.node.clock.monotonic();
     let timeout = u64::try_from(broker.node.config().channel_expired_timeout).unwrap_or(0);
-    let oldest = now.saturating_sub(Duration::from_millis(timeout));
-    let (groups, consumers) = broker.clients.consumers.expire(oldest);
-    for group in groups {
-        if notifies(broker, &group) {
+    let heartbeat_cutoff = now.saturating_sub(Duration::from_millis(timeout));
+    let (changed_groups, expired_consumers) = broker.clients.consumers.expire(heartbeat_cutoff);
+
+    for group in changed_groups {
+        if notifies_members(broker, &group) {
             notify_members(broker, &group);
         }
     }
-    for id in consumers
+    for connection_id in expired_consumers
         .into_iter()
-        .chain(broker.clients.producers.expire(oldest))
+        .chain(broker.clients.producers.expire(heartbeat_cutoff))
     {
-        broker.clients.connections.close(id);
+        broker.clients.connections.close(connection_id);
     }
-    // Other members of a group that elects its master do not see renewals.
+
+    // In a broker group that elects its master, only the master sees lock renewals, so the other
+    // members must not expire locks.
     if broker.node.is_master() || !broker.node.elects_master() {
         broker.clients.locks.remove_expired(now);
     }
 }
 
-fn notifies(broker: &BrokerState, group: &str) -> bool {
+/// Whether a group's members are notified when its membership changes.
+fn notifies_members(broker: &BrokerState, group: &str) -> bool {
     broker
         .metadata
         .groups
@@ -268,6 +284,7 @@ pub(crate) fn notify_members(broker: &BrokerState, group: &str) {
     else {
         return;
     };
+
     let notice = RemotingCommand::request(request_code::NOTIFY_CONSUMER_IDS_CHANGED)
         .with_ext("consumerGroup", group);
     for member in members.members() {

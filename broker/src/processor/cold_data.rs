@@ -9,28 +9,37 @@ use protocol::{RemotingCommand, response_code};
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_text};
 use crate::pull::cold_read_limits;
 
-/// Values of `READ_AHEAD_MODE`, as of `madvise`.
+/// The values of `READ_AHEAD_MODE`, which are those of `madvise`.
 const READ_AHEAD: i32 = 0;
 const NO_READ_AHEAD: i32 = 1;
 
-/// UPDATE_COLD_DATA_FLOW_CTR_CONFIG (2001): thresholds of single groups, as lines `group=bytes`.
+/// UPDATE_COLD_DATA_FLOW_CTR_CONFIG (2001): sets the thresholds of individual groups. The body has
+/// lines of the form `group=bytes`.
 pub(crate) fn update_group_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let properties = Properties::parse(&request.body)
         .map_err(|error| RequestError::system_error(format!("string2Properties error: {error}")))?;
+
+    // Parse all thresholds first, so that an invalid value changes nothing.
     let mut thresholds = Vec::new();
     for property in properties.iter() {
-        let bytes = property.value.trim().parse::<i64>();
-        let bytes = bytes.ok().filter(|bytes| *bytes >= 0).ok_or_else(|| {
-            RequestError::system_error(format!(
-                "{}={}: expected the bytes that this group may read in 5 s",
-                property.key, property.value
-            ))
-        })?;
+        let bytes = property
+            .value
+            .trim()
+            .parse::<i64>()
+            .ok()
+            .filter(|bytes| *bytes >= 0)
+            .ok_or_else(|| {
+                RequestError::system_error(format!(
+                    "{}={}: expected the bytes that this group may read in 5 s",
+                    property.key, property.value
+                ))
+            })?;
         thresholds.push((&property.key, bytes));
     }
+
     for (group, bytes) in thresholds {
         if !broker.cold_reads.set_threshold(group, bytes) {
             return Err(RequestError::system_error(

@@ -25,12 +25,14 @@ const CONFIG_BLACK_LIST: &[&str] = &[
     "initAuthenticationUser",
 ];
 
-/// `mqadmin exportConfigs` of 4.9 fails without it.
+/// Keys that are reported only because `mqadmin exportConfigs` of 4.9 fails without them.
 const COMPATIBILITY_KEYS: &[(&str, &str)] = &[("filterServerNums", "0")];
 
-/// GET_BROKER_CONFIG (26). Beside upstream's `version` the response carries `configHash`, the hash
-/// of the file that the process started with: a file that changed since then is seen by comparing
-/// the two.
+/// GET_BROKER_CONFIG (26).
+///
+/// Besides upstream's `version`, the response carries `configHash`, the hash of the file that the
+/// process started with. Comparing it with the hash of the current file shows whether the file has
+/// changed since.
 pub(crate) fn get_broker_config(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
@@ -41,6 +43,7 @@ pub(crate) fn get_broker_config(
         .node
         .settings
         .complete((*broker.node.config()).clone());
+
     let mut text = config.to_properties();
     for (key, value) in [("configHash", hash.as_str())]
         .iter()
@@ -48,6 +51,7 @@ pub(crate) fn get_broker_config(
     {
         text += &format!("{key}={value}\n");
     }
+
     Ok(RemotingCommand::response(response_code::SUCCESS)
         .with_ext("version", version)
         .with_ext("configHash", hash.clone())
@@ -70,103 +74,15 @@ pub(crate) fn update_broker_config(
     if properties.is_empty() {
         return Err(RequestError::system_error("string2Properties error"));
     }
-    let black_list = &broker.node.settings.raw_config.config_black_list;
-    let is_listed = |key: &str| {
-        let mut listed = black_list.split(';').map(str::trim);
-        CONFIG_BLACK_LIST.contains(&key) || listed.any(|listed| listed == key)
-    };
-    if let Some(property) = properties.iter().find(|property| is_listed(&property.key)) {
-        return Err(RequestError::new(
-            response_code::NO_PERMISSION,
-            format!("Can not update config in black list. {}", property.key),
-        ));
-    }
-    let mut remarks = Vec::new();
-    let mut at_start = Vec::new();
-    let mut dynamic = Vec::new();
-    let mut privileged = None;
-    let mut trial = (*broker.node.config()).clone();
-    for property in properties.iter() {
-        let applied = trial
-            .set(ConfigValueOrigin::Request, &property.key, &property.value)
-            .map_err(|error| RequestError::system_error(error.to_string()))?;
-        match (applied, find_key(&property.key)) {
-            (SetConfigKeyOutcome::Set(key), Some(found))
-                if found.mutability != ConfigKeyMutability::AtStart
-                    && !needs_restart(broker, &trial, key) =>
-            {
-                if found.mutability == ConfigKeyMutability::Privileged {
-                    privileged = Some(key);
-                }
-                dynamic.push((key, property.value.as_str()));
-            }
-            (SetConfigKeyOutcome::Set(key), _) => at_start.push((key, property.value.as_str())),
-            (SetConfigKeyOutcome::NotApplicable, _) => {
-                remarks.push(format!("{} has no effect on this broker", property.key))
-            }
-            (SetConfigKeyOutcome::Unknown, _) => {
-                remarks.push(format!("{} is not a key of this broker", property.key))
-            }
-        }
-    }
-    // Access control, paths and the addresses of servers are among these keys.
-    if let Some(key) = at_start.first().map(|(key, _)| *key).or(privileged) {
-        let wanted = || RequiredAclPermissions {
-            needs_super_user: true,
-            ..RequiredAclPermissions::default()
-        };
-        principal.check(request.code, wanted, || key.to_owned())?;
-    }
-    // Checks ranges and combinations of values. An error in a key that this request does not change
-    // is ignored.
-    if let Err(config::broker::ConfigError::Refused { key, value, reason }) =
-        BrokerSettings::new(trial)
-        && at_start
-            .iter()
-            .chain(&dynamic)
-            .any(|(changed, _)| *changed == key)
-    {
-        return Err(RequestError::system_error(format!(
-            "{key}={value}: {reason}"
-        )));
-    }
-    let written = broker
-        .node
-        .write_config(at_start.iter().chain(&dynamic).copied());
-    if let Err(reason) = &written {
-        if let Some((key, _)) = at_start.first() {
-            return Err(RequestError::system_error(format!(
-                "{key} takes effect only after a restart, but the configuration file cannot be written: {reason}; nothing was changed"
-            )));
-        }
-        remarks.push(format!(
-            "changed in memory only: the configuration file cannot be written: {reason}"
-        ));
-    }
-    broker.update_config(|config| {
-        for (key, value) in &dynamic {
-            // `trial` accepted the same value above, so this cannot fail.
-            let _ = config.set(ConfigValueOrigin::Request, key, value);
-        }
-    });
-    remarks.extend(
-        at_start
-            .iter()
-            .map(|(key, _)| format!("{key} takes effect after a restart")),
-    );
-    if dynamic.iter().any(|(key, _)| *key == "listenPort") {
-        let port = broker.node.listen_address().port();
-        remarks.push(format!(
-            "listenPort is registered at once, but the broker listens on {port} until it restarts"
-        ));
-    }
-    // Values may be passwords.
-    let keys = Vec::from_iter(dynamic.iter().chain(&at_start).map(|(key, _)| *key));
-    tracing::info!(
-        keys = keys.join(","),
-        remarks = (!remarks.is_empty()).then(|| remarks.join("; ")),
-        "the configuration was updated by request"
-    );
+    check_black_list(broker, &properties)?;
+
+    // Try the changes on a copy of the configuration, so that an invalid one changes nothing.
+    let mut trial_config = (*broker.node.config()).clone();
+    let changes = ConfigChanges::classify(broker, &properties, &mut trial_config)?;
+    changes.authorize(principal, request.code)?;
+    changes.validate(trial_config)?;
+
+    let remarks = changes.apply(broker)?;
     let response = RemotingCommand::response(response_code::SUCCESS);
     Ok(if remarks.is_empty() {
         response
@@ -175,14 +91,166 @@ pub(crate) fn update_broker_config(
     })
 }
 
-/// Whether this broker can use the new value of `key` only after a restart, unlike others.
+/// Rejects a request that changes a key of [`CONFIG_BLACK_LIST`] or of `configBlackList`.
+fn check_black_list(broker: &BrokerState, properties: &Properties) -> Result<(), RequestError> {
+    let black_list = &broker.node.settings.raw_config.config_black_list;
+    let is_listed = |key: &str| {
+        let mut listed_keys = black_list.split(';').map(str::trim);
+        CONFIG_BLACK_LIST.contains(&key) || listed_keys.any(|listed_key| listed_key == key)
+    };
+
+    if let Some(property) = properties.iter().find(|property| is_listed(&property.key)) {
+        return Err(RequestError::new(
+            response_code::NO_PERMISSION,
+            format!("Can not update config in black list. {}", property.key),
+        ));
+    }
+    Ok(())
+}
+
+/// The keys and values of one UPDATE_BROKER_CONFIG, grouped by when they take effect.
+#[derive(Default)]
+struct ConfigChanges<'a> {
+    /// The changes that take effect immediately.
+    dynamic: Vec<(&'a str, &'a str)>,
+    /// The changes that take effect after a restart.
+    at_start: Vec<(&'a str, &'a str)>,
+    /// The last of the dynamic keys that only a super user may change.
+    privileged_key: Option<&'a str>,
+    /// Remarks about the keys that are ignored.
+    remarks: Vec<String>,
+}
+
+impl<'a> ConfigChanges<'a> {
+    /// Sets each property in `trial_config` and groups the changes. Fails if a value is invalid.
+    fn classify(
+        broker: &BrokerState,
+        properties: &'a Properties,
+        trial_config: &mut BrokerConfig,
+    ) -> Result<Self, RequestError> {
+        let mut changes = Self::default();
+        for property in properties.iter() {
+            let value = property.value.as_str();
+            let outcome = trial_config
+                .set(ConfigValueOrigin::Request, &property.key, &property.value)
+                .map_err(|error| RequestError::system_error(error.to_string()))?;
+
+            match (outcome, find_key(&property.key)) {
+                (SetConfigKeyOutcome::Set(key), Some(definition))
+                    if definition.mutability != ConfigKeyMutability::AtStart
+                        && !needs_restart(broker, trial_config, key) =>
+                {
+                    if definition.mutability == ConfigKeyMutability::Privileged {
+                        changes.privileged_key = Some(key);
+                    }
+                    changes.dynamic.push((key, value));
+                }
+                (SetConfigKeyOutcome::Set(key), _) => changes.at_start.push((key, value)),
+                (SetConfigKeyOutcome::NotApplicable, _) => {
+                    let remark = format!("{} has no effect on this broker", property.key);
+                    changes.remarks.push(remark);
+                }
+                (SetConfigKeyOutcome::Unknown, _) => {
+                    let remark = format!("{} is not a key of this broker", property.key);
+                    changes.remarks.push(remark);
+                }
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Requires a super user if a key is privileged or needs a restart. Such keys include access
+    /// control, paths and the addresses of servers.
+    fn authorize(&self, principal: &Principal, request_code: i32) -> Result<(), RequestError> {
+        let restart_key = self.at_start.first().map(|(key, _)| *key);
+        if let Some(key) = restart_key.or(self.privileged_key) {
+            let super_user = || RequiredAclPermissions {
+                needs_super_user: true,
+                ..RequiredAclPermissions::default()
+            };
+            principal.check(request_code, super_user, || key.to_owned())?;
+        }
+        Ok(())
+    }
+
+    /// Checks the ranges and combinations of the values in `trial_config`. An error in a key that
+    /// the request does not change is ignored.
+    fn validate(&self, trial_config: BrokerConfig) -> Result<(), RequestError> {
+        let mut changes = self.at_start.iter().chain(&self.dynamic);
+        if let Err(config::broker::ConfigError::Refused { key, value, reason }) =
+            BrokerSettings::new(trial_config)
+            && changes.any(|(changed_key, _)| *changed_key == key)
+        {
+            return Err(RequestError::system_error(format!(
+                "{key}={value}: {reason}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Writes all changes to the configuration file and applies the dynamic ones. Returns the
+    /// remarks for the response. Blocks.
+    fn apply(self, broker: &Arc<BrokerState>) -> Result<Vec<String>, RequestError> {
+        let Self {
+            dynamic,
+            at_start,
+            mut remarks,
+            ..
+        } = self;
+
+        // Write the file first: without it, a key that needs a restart would never take effect.
+        let write_result = broker
+            .node
+            .write_config(at_start.iter().chain(&dynamic).copied());
+        if let Err(reason) = &write_result {
+            if let Some((key, _)) = at_start.first() {
+                return Err(RequestError::system_error(format!(
+                    "{key} takes effect only after a restart, but the configuration file cannot be written: {reason}; nothing was changed"
+                )));
+            }
+            remarks.push(format!(
+                "changed in memory only: the configuration file cannot be written: {reason}"
+            ));
+        }
+
+        broker.update_config(|config| {
+            for (key, value) in &dynamic {
+                // The trial configuration accepted the same value, so this cannot fail.
+                let _ = config.set(ConfigValueOrigin::Request, key, value);
+            }
+        });
+
+        for (key, _) in &at_start {
+            remarks.push(format!("{key} takes effect after a restart"));
+        }
+        if dynamic.iter().any(|(key, _)| *key == "listenPort") {
+            let port = broker.node.listen_address().port();
+            remarks.push(format!(
+                "listenPort is registered at once, but the broker listens on {port} until it restarts"
+            ));
+        }
+
+        // Log only the keys, because values may be passwords.
+        let keys = Vec::from_iter(dynamic.iter().chain(&at_start).map(|(key, _)| *key));
+        tracing::info!(
+            keys = keys.join(","),
+            remarks = (!remarks.is_empty()).then(|| remarks.join("; ")),
+            "the configuration was updated by request"
+        );
+        Ok(remarks)
+    }
+}
+
+/// Whether the new value of `key`, which is normally dynamic, needs a restart on this broker.
 fn needs_restart(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool {
-    let at_start = &broker.node.settings.raw_config;
+    let startup_config = &broker.node.settings.raw_config;
     match key {
-        // The store's buffers have the size of the start.
-        "maxMessageSize" => config.max_message_size > at_start.max_message_size,
-        // The members of a group that elects its master know each other by these.
-        "brokerIP1" | "brokerIP2" | "listenPort" => ReplicationMode::of(at_start).elects_master(),
+        // The store's buffers were sized for the value at startup.
+        "maxMessageSize" => config.max_message_size > startup_config.max_message_size,
+        // The members of a group that elects its master identify each other by their addresses.
+        "brokerIP1" | "brokerIP2" | "listenPort" => {
+            ReplicationMode::of(startup_config).elects_master()
+        }
         _ => false,
     }
 }

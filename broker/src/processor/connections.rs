@@ -24,6 +24,7 @@ pub(crate) fn get_consumer_connection_list(
             format!("the consumer group[{name}] not online"),
         ));
     };
+
     let subscriptions = group.subscriptions();
     ok_json(&ConsumerConnection {
         connection_set: group.members().iter().map(connection).collect(),
@@ -71,6 +72,7 @@ pub(crate) fn get_all_producer_info(
         remote_ip: format!("/{}", member.peer),
         version: member.version,
     };
+
     let data = broker.clients.producers.all();
     ok_json(&ProducerTableInfo {
         data: data

@@ -29,17 +29,20 @@ use crate::pop::{leases, pop_request};
 use crate::pull::forks;
 use crate::replication::ha::metadata_sync;
 
-/// How long a master that may have been replaced renews locks. Its consumers trust them for 30 s
-/// more, and its successor keeps them for 60 s.
+/// How long a master that may have been replaced keeps renewing locks. Its consumers trust a lock
+/// for another 30 s, and the next master keeps it for 60 s.
 const MAX_UNCONFIRMED_RENEWALS: Duration = Duration::from_secs(15);
-/// How long another broker group has to say whether a group reads a topic. Consumers wait for 3 s
-/// or more.
+/// The timeout for asking another broker group whether a consumer group reads a topic. Consumers
+/// wait for 3 s or more.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Marks that question, a QUERY_TOPICS_BY_CONSUMER.
+/// The ext field that marks a QUERY_TOPICS_BY_CONSUMER as another broker group's question whether a
+/// consumer group is new. Its value is the topic.
 const DECIDING_TOPIC: &str = "decidingTopic";
-/// In its response: how many milliseconds ago a new group began to read the topic.
+/// The ext field in the response to a [`DECIDING_TOPIC`] question that says how many milliseconds
+/// ago a new consumer group began to read the topic.
 const READER_AGE: &str = "readerAgeMs";
-/// The only member of a group during a forced rebalance. Clients ignore an empty list.
+/// The placeholder that is reported as a group's only member during a forced rebalance, because
+/// clients ignore an empty list.
 const NO_MEMBER: &str = "forced-rebalance";
 
 /// GET_CONSUMER_LIST_BY_GROUP (38).
@@ -54,6 +57,7 @@ pub(crate) fn get_consumer_list_by_group(
             consumer_id_list: vec![NO_MEMBER.to_owned()],
         });
     }
+
     let ids = broker
         .clients
         .consumers
@@ -70,12 +74,12 @@ pub(crate) fn get_consumer_list_by_group(
     })
 }
 
-/// Refuses a request for offsets until a restarted master has asked its slaves for the offsets that
-/// were committed to them meanwhile. Otherwise a consumer that still has this broker's address
-/// would continue at an old offset. It retries instead.
+/// Rejects a request for offsets until a restarted master has fetched the offsets that were
+/// committed to its slaves while it was down. Otherwise a consumer that still has this broker's
+/// address would resume at a stale offset. A rejected consumer retries.
 pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
-    let undecided = broker.node.role.role() == ReplicaRole::Undecided;
-    if undecided && (broker.node.elects_master() || !broker.node.accepts_slaves()) {
+    let is_undecided = broker.node.role.role() == ReplicaRole::Undecided;
+    if is_undecided && (broker.node.elects_master() || !broker.node.accepts_slaves()) {
         return Err(broker.not_master().into());
     }
     Ok(())
@@ -90,7 +94,8 @@ pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
 /// for the maximum offset with a second request, and it misses messages that arrive between the two
 /// requests. An empty queue has only one possible offset, so this broker answers it directly.
 ///
-/// With `honorConsumeFromWhere`, the client decides if the queue had messages when its group began.
+/// With `honorConsumeFromWhere`, the client decides where to start only if the queue already had
+/// messages when the group began to read the topic.
 pub(crate) async fn query_consumer_offset(
     broker: Arc<BrokerState>,
     principal: Principal,
@@ -107,16 +112,19 @@ pub(crate) async fn query_consumer_offset(
     .await
 }
 
-/// Since when a group reads a topic.
+/// Whether a consumer group is new to a topic.
 #[derive(Clone, Copy)]
 enum ReaderStatus {
-    /// For example, another broker group does not answer.
+    /// The status cannot be determined, for example because another broker group does not respond.
     Unknown,
-    /// It has offsets, so a queue without one was added later.
+    /// The group has offsets for the topic, so a queue without an offset was added later.
     Established,
+    /// The group began to read the topic recently, at this point.
     New(ReaderStart),
 }
 
+/// Determines whether the request's consumer group is new to its topic. If this broker has no
+/// offsets of the group, it asks the topic's other broker groups.
 async fn reader_status(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -126,23 +134,26 @@ async fn reader_status(
     if knows_offsets(broker).is_err() || broker.metadata_sync.is_initial_copy() {
         return Ok(ReaderStatus::Unknown);
     }
+
     let readers = &broker.clients.new_readers;
     let clock = &broker.node.clock;
     if let Some(start) = readers.get(group, topic, clock.monotonic()) {
         return Ok(ReaderStatus::New(start));
     }
-    // Retries are for the group, however new it is.
+    // All messages of a retry topic are meant for the group, however new the group is.
     if broker.metadata.offsets.offsets(group, topic).is_some()
         || topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
     {
         return Ok(ReaderStatus::Established);
     }
+
     if broker.metadata.topics.get(topic).is_none()
         || validate_group(group).is_err()
         || request.ext_bool("setZeroIfNotFound") == Some(false)
     {
         return Ok(ReaderStatus::Unknown);
     }
+
     // A consumer that was started before its topic existed finds the broker only much later.
     let members = broker.clients.consumers.group(group);
     let subscribed_at = members.and_then(|members| members.subscribed_at_ms(topic, &**clock));
@@ -150,38 +161,71 @@ async fn reader_status(
         time_ms: subscribed_at.unwrap_or_else(|| clock.now_ms()),
         phy_offset: broker.store.appended_offset(),
     };
+
     let Some(route) = broker.routes.topic_route(topic).await else {
         return Ok(ReaderStatus::Unknown);
     };
     let question = RemotingCommand::request(request_code::QUERY_TOPICS_BY_CONSUMER)
         .with_ext("group", group)
         .with_ext(DECIDING_TOPIC, topic);
-    let others = route
+    let peers = route
         .broker_datas
         .iter()
-        .filter(|other| other.broker_name != broker.node.name());
-    let answers = join_all(others.map(async |other| {
-        let address = other.broker_addrs.get(&MASTER_ID)?;
-        let asked = broker
-            .other_masters_client
-            .invoke(address, question.clone(), PEER_TIMEOUT);
-        let response = asked.await.ok().filter(RemotingCommand::is_success)?;
-        let topics = response.json::<TopicList>().ok()?.topic_list;
-        let age_ms = response.optional_number::<i64>(READER_AGE).ok()?;
-        let began_at = age_ms.map(|age_ms| clock.now_ms().saturating_sub(age_ms));
-        Some((topics.contains(topic), began_at))
-    }));
-    let answers = answers.await;
-    if answers.contains(&Some((true, None))) {
+        .filter(|peer| peer.broker_name != broker.node.name());
+    let answers = join_all(peers.map(async |peer| {
+        let address = peer.broker_addrs.get(&MASTER_ID)?;
+        ask_peer(broker, address, &question, topic).await
+    }))
+    .await;
+
+    if answers.iter().flatten().any(PeerAnswer::is_established) {
         return Ok(ReaderStatus::Established);
     }
-    if answers.contains(&None) {
+    if answers.iter().any(Option::is_none) {
         return Ok(ReaderStatus::Unknown);
     }
-    let began_at = answers.into_iter().filter_map(|answer| answer?.1);
-    start.time_ms = began_at.fold(start.time_ms, i64::min);
+
+    // The group is new everywhere. It began when the first broker group saw it.
+    let peer_start_times = answers.into_iter().filter_map(|answer| answer?.began_at_ms);
+    start.time_ms = peer_start_times.fold(start.time_ms, i64::min);
     readers.insert(group, topic, start, clock.monotonic());
     Ok(ReaderStatus::New(start))
+}
+
+/// What another broker group knows about a consumer group on a topic.
+struct PeerAnswer {
+    reads_topic: bool,
+    /// When the consumer group began to read the topic, if it is new there.
+    began_at_ms: Option<i64>,
+}
+
+impl PeerAnswer {
+    fn is_established(&self) -> bool {
+        self.reads_topic && self.began_at_ms.is_none()
+    }
+}
+
+/// Sends a [`DECIDING_TOPIC`] question to the master at `address`. Returns `None` if there is no
+/// valid response in time.
+async fn ask_peer(
+    broker: &BrokerState,
+    address: &str,
+    question: &RemotingCommand,
+    topic: &str,
+) -> Option<PeerAnswer> {
+    let response = broker
+        .other_masters_client
+        .invoke(address, question.clone(), PEER_TIMEOUT)
+        .await
+        .ok()
+        .filter(RemotingCommand::is_success)?;
+
+    let topics = response.json::<TopicList>().ok()?.topic_list;
+    let age_ms = response.optional_number::<i64>(READER_AGE).ok()?;
+    Some(PeerAnswer {
+        reads_topic: topics.contains(topic),
+        began_at_ms: age_ms.map(|age_ms| broker.node.clock.now_ms().saturating_sub(age_ms)),
+    })
 }
 
 /// Completes the response to a QUERY_TOPICS_BY_CONSUMER, if another broker group asks whether a
@@ -199,6 +243,7 @@ pub(super) fn answer_peer_question(
             "it is not known whether the group is new",
         ));
     }
+
     let readers = &broker.clients.new_readers;
     let clock = &broker.node.clock;
     let Some(start) = readers.get(request.text("group")?, topic, clock.monotonic()) else {
@@ -208,7 +253,7 @@ pub(super) fn answer_peer_question(
     Ok(response.with_ext(READER_AGE, age_ms.to_string()))
 }
 
-/// May read from disk.
+/// Builds the response to QUERY_CONSUMER_OFFSET. May read from disk.
 fn start_offset(
     broker: &BrokerState,
     principal: &Principal,
@@ -219,6 +264,7 @@ fn start_offset(
     let group = request.text("consumerGroup")?;
     let topic = request.text("topic")?;
     let queue_id = queue_of(broker, request)?;
+
     if broker.metadata.offsets.is_unchecked(topic, queue_id) {
         // Opening the queue checks whether the stored offset is beyond the queue's end, and
         // corrects it.
@@ -231,44 +277,47 @@ fn start_offset(
             remark,
         ));
     }
+
     if let Some(offset) = broker.metadata.offsets.query(group, topic, queue_id) {
         let forks = broker.state_log.forks();
         if !forks.is_commit_unproven(group, topic, queue_id) {
             forks.offer(principal.address(), topic, queue_id, offset);
         }
-        return offset_answer(offset);
+        return offset_response(offset);
     }
     if request.ext_bool("setZeroIfNotFound") == Some(false) {
         return Err(not_found(
             "Not found, do not set to zero, maybe this group boot first",
         ));
     }
+
+    // The group has no offset for this queue.
     let (min, max) = broker.store.offset_range(topic, queue_id)?;
     if min >= max {
-        return offset_answer(max);
+        return offset_response(max);
     }
     let reads_from_start = match reader {
         ReaderStatus::Unknown => min <= 0 && broker.is_in_memory(topic, queue_id, 0)? == Some(true),
         ReaderStatus::Established => true,
         ReaderStatus::New(start) => {
             let stored_at = broker.store.earliest_store_time(topic, queue_id)?;
-            let first = broker.store.query_consume_queue(topic, queue_id, min, 1)?;
-            first
-                .first()
-                .is_some_and(|unit| start.precedes(stored_at, unit.0.unsigned_abs()))
+            let first_entries = broker.store.query_consume_queue(topic, queue_id, min, 1)?;
+            first_entries.first().is_some_and(|(phy_offset, _, _)| {
+                start.precedes(stored_at, phy_offset.unsigned_abs())
+            })
         }
     };
     if reads_from_start {
-        return offset_answer(min.max(0));
+        return offset_response(min.max(0));
     }
 
-    // Soon after a fork, a group without an offset may be a running one whose offsets were lost. Its
-    // other members still have theirs, and it must not skip to the end of the queue.
+    // Soon after a fork, a group without an offset may be a running one whose offsets were lost.
+    // Its other members still have theirs, and it must not skip to the end of the queue.
     let forks = broker.state_log.forks();
     let members = broker.clients.consumers.group(group);
     let starts_at_end = members.is_some_and(|members| members.starts_at_end());
     match forks.recent_end(topic, queue_id, broker.node.clock.now_ms()) {
-        Some(fork_end) if starts_at_end => return offset_answer(fork_end.clamp(min, max)),
+        Some(fork_end) if starts_at_end => return offset_response(fork_end.clamp(min, max)),
         // The client chooses its first offset, but the group must still cross the fork.
         Some(_) => {}
         // Without a recent fork, this is a new group, so it has no offsets from lost messages.
@@ -294,7 +343,7 @@ fn not_found(remark: &str) -> RequestError {
     RequestError::new(response_code::QUERY_NOT_FOUND, remark)
 }
 
-fn offset_answer(offset: i64) -> RequestHandlerResult {
+fn offset_response(offset: i64) -> RequestHandlerResult {
     Ok(RemotingCommand::response(response_code::SUCCESS).with_ext("offset", offset.to_string()))
 }
 
@@ -310,51 +359,22 @@ pub(crate) fn update_consumer_offset(
     let topic = request.text("topic")?;
     let queue_id = queue_of(broker, request)?;
     let offset = request.number::<i64>("commitOffset")?;
+
     if broker.is_isolated() {
         return Err(RequestError::new(
             response_code::SERVICE_NOT_AVAILABLE,
             "this master is cut off from its group, and may have been replaced",
         ));
     }
-    let proposed_at = request.optional_number(metadata_sync::STATE_LOG_POSITION)?;
-    if proposed_at.is_some_and(|position| broker.state_log.is_stale(position)) {
+    // Only a commit that a slave passes on carries the position up to which it has applied the log.
+    let slave_position = request.optional_number(metadata_sync::STATE_LOG_POSITION)?;
+    if slave_position.is_some_and(|position| broker.state_log.is_stale(position)) {
         return Err(RequestError::system_error(
             "this slave has not applied the last deletion or reset",
         ));
     }
-    // A slave cannot create the group, but keeps its offsets while the master is away.
-    let is_implied =
-        !broker.node.is_master() && broker.node.config().auto_create_subscription_group;
-    let groups = &broker.metadata.groups;
-    if groups.find(group).is_none() && !(is_implied && validate_group(group).is_ok()) {
-        return Err(RequestError::new(
-            response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
-            format!("Group {group} not exist!"),
-        ));
-    }
-    let Some(known) = broker.metadata.topics.get(topic) else {
-        return Err(RequestError::new(
-            response_code::TOPIC_NOT_EXIST,
-            format!("Topic {topic} not exist!"),
-        ));
-    };
-    // A queue that the topic had before it was made smaller keeps its offset.
-    let queues = known
-        .config
-        .read_queue_nums
-        .max(known.config.write_queue_nums);
-    if !(0..queues).contains(&queue_id)
-        && broker
-            .metadata
-            .offsets
-            .query(group, topic, queue_id)
-            .is_none()
-    {
-        return Err(RequestError::new(
-            response_code::INVALID_PARAMETER,
-            format!("the topic {topic} has no queue {queue_id}"),
-        ));
-    }
+
+    check_commit_target(broker, group, topic, queue_id)?;
     let offsets = &broker.metadata.offsets;
     offsets.check_room(&broker.node.config(), group, topic)?;
 
@@ -365,26 +385,27 @@ pub(crate) fn update_consumer_offset(
         connection_id: connection.id(),
         address: principal.address(),
     };
-    // A slave that has applied the log has already limited what it passes on.
-    let offset = match proposed_at {
+    // A slave that has applied the log has already limited the commit that it passes on.
+    let offset = match slave_position {
         Some(_) => offset,
         None => consumer.limit_commit(broker, offset),
     };
 
-    // What a slave passes on must not undo what consumers have done here since.
-    if let Some(base) = request.optional_number::<i64>(metadata_sync::BASE_OFFSET)?
-        && (offsets
+    // A commit that a slave passes on must not undo progress that consumers have made here since.
+    if let Some(base_offset) = request.optional_number::<i64>(metadata_sync::BASE_OFFSET)? {
+        let has_changed_here = offsets
             .query(group, topic, queue_id)
-            .is_some_and(|own| own != base)
-            || broker.pop_leases.find(group, topic).is_some())
-    {
-        offsets.advance(group, topic, queue_id, offset);
-        return ok();
+            .is_some_and(|stored_offset| stored_offset != base_offset);
+        if has_changed_here || broker.pop_leases.find(group, topic).is_some() {
+            offsets.advance(group, topic, queue_id, offset);
+            return ok();
+        }
     }
+
     match offsets.commit(group, topic, queue_id, offset) {
         OffsetCommitOutcome::Stored => {
-            // A tool resets the offset of a group that pops. Members of a group report only their
-            // own progress.
+            // If a group pops and has no members, the commit is a reset by a tool. Members only
+            // report their own progress.
             if broker.pop_leases.find(group, topic).is_some()
                 && broker.clients.consumers.group(group).is_none()
             {
@@ -395,6 +416,45 @@ pub(crate) fn update_consumer_offset(
         OffsetCommitOutcome::ResetPending => Ok(RemotingCommand::response(response_code::SUCCESS)
             .with_remark("Offset has been previously reset")),
     }
+}
+
+/// Checks that the group, the topic and the queue of an offset commit exist.
+fn check_commit_target(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    queue_id: i32,
+) -> Result<(), RequestError> {
+    // A slave cannot create the group, but keeps its offsets while the master is unavailable.
+    let accepts_unknown_groups =
+        !broker.node.is_master() && broker.node.config().auto_create_subscription_group;
+    let is_group_accepted = broker.metadata.groups.find(group).is_some()
+        || (accepts_unknown_groups && validate_group(group).is_ok());
+    if !is_group_accepted {
+        return Err(RequestError::new(
+            response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
+            format!("Group {group} not exist!"),
+        ));
+    }
+
+    let Some(stored_topic) = broker.metadata.topics.get(topic) else {
+        return Err(RequestError::new(
+            response_code::TOPIC_NOT_EXIST,
+            format!("Topic {topic} not exist!"),
+        ));
+    };
+
+    // A queue that was removed by shrinking the topic keeps its offset, and still accepts commits.
+    let config = &stored_topic.config;
+    let queue_count = config.read_queue_nums.max(config.write_queue_nums);
+    let offsets = &broker.metadata.offsets;
+    if !(0..queue_count).contains(&queue_id) && offsets.query(group, topic, queue_id).is_none() {
+        return Err(RequestError::new(
+            response_code::INVALID_PARAMETER,
+            format!("the topic {topic} has no queue {queue_id}"),
+        ));
+    }
+    Ok(())
 }
 
 /// SEARCH_OFFSET_BY_TIMESTAMP (29). May read from disk.
@@ -416,7 +476,7 @@ pub(crate) fn search_offset_by_timestamp(
 
     let forks = broker.state_log.forks();
     forks.offer(principal.address(), topic, queue_id, offset);
-    offset_answer(offset)
+    offset_response(offset)
 }
 
 /// GET_MAX_OFFSET (30).
@@ -432,7 +492,7 @@ pub(crate) fn get_max_offset(
 
     let forks = broker.state_log.forks();
     forks.offer(principal.address(), topic, queue_id, max);
-    offset_answer(max)
+    offset_response(max)
 }
 
 /// GET_MIN_OFFSET (31).
@@ -443,7 +503,7 @@ pub(crate) fn get_min_offset(
     let topic = request.text("topic")?;
     let queue_id = queue_of(broker, request)?;
     let (min, _) = broker.store.offset_range(topic, queue_id)?;
-    offset_answer(min)
+    offset_response(min)
 }
 
 /// GET_EARLIEST_MSG_STORETIME (32). May read from disk.
@@ -458,8 +518,9 @@ pub(crate) fn get_earliest_msg_storetime(
         .with_ext("timestamp", timestamp.to_string()))
 }
 
-/// Whether no other master of this group can have been elected for long. In controller mode, one
-/// that is cut off keeps its role.
+/// Whether this broker is still the master, or was confirmed as master within
+/// [`MAX_UNCONFIRMED_RENEWALS`]. The role alone does not show that: in controller mode, a
+/// partitioned master keeps its role.
 fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
     let since = broker
         .node
@@ -486,7 +547,8 @@ pub(crate) async fn lock_batch_mq(
     if broker.node.elects_master() {
         pop_request::on_master(&broker)?;
     }
-    let locked = broker.clients.locks.try_lock_batch(
+
+    let locked_queues = broker.clients.locks.try_lock_batch(
         &lock.consumer_group,
         &lock.mq_set,
         &lock.client_id,
@@ -495,6 +557,7 @@ pub(crate) async fn lock_batch_mq(
     if broker.node.elects_master() && !still_leads(&broker, term, epoch) {
         return Err(DurabilityWaitError::Unconfirmed.into());
     }
+
     if let Some(grants) = broker.clients.locks.unconfirmed_grants() {
         run_blocking(&broker, move |broker| {
             broker
@@ -507,8 +570,9 @@ pub(crate) async fn lock_batch_mq(
         })
         .await?;
     }
+
     ok_json(&LockBatchResponseBody {
-        lock_ok_mq_set: locked,
+        lock_ok_mq_set: locked_queues,
     })
 }
 

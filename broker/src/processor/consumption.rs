@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
-use broker_core::pop::{PopSourceTopicKind, PopTopicKindAndQueueId};
+use broker_core::pop::{GroupTopicPopLeases, PopSourceTopicKind, PopTopicKindAndQueueId};
 use protocol::body::{
     ConsumeQueueData, ConsumeStats, ConsumeStatsList, GroupList, MessageQueue, OffsetWrapper,
     QueryConsumeQueueResponseBody, QueryConsumeTimeSpanBody, QueryCorrectionOffsetBody,
@@ -21,7 +21,8 @@ use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent};
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 pub(super) const TOPIC_LIST_SEPARATOR: char = ';';
-/// Most entries in one response to QUERY_CONSUME_QUEUE, whatever the request asks for.
+/// The maximum number of entries in a response to QUERY_CONSUME_QUEUE, whatever the request asks
+/// for.
 const MAX_QUEUE_ENTRIES: i32 = 4096;
 
 /// GET_CONSUME_STATS (208). Reads timestamps of messages, so it may block.
@@ -31,13 +32,11 @@ pub(crate) fn get_consume_stats(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?;
-    let asked = (
-        request.text_or_blank("topic"),
-        request.text_or_blank("topicList"),
-    );
-    let read = ConsumerGroupTopicsSnapshot::of(broker, group);
-    let topics: BTreeSet<String> = match asked {
-        ("", "") => read.in_statistics(),
+    let requested_topic = request.text_or_blank("topic");
+    let requested_list = request.text_or_blank("topicList");
+    let group_topics = ConsumerGroupTopicsSnapshot::of(broker, group);
+    let topics: BTreeSet<String> = match (requested_topic, requested_list) {
+        ("", "") => group_topics.in_statistics(),
         ("", list) => list
             .split(TOPIC_LIST_SEPARATOR)
             .filter(|name| !name.is_empty())
@@ -45,9 +44,12 @@ pub(crate) fn get_consume_stats(
             .collect(),
         (topic, _) => BTreeSet::from([topic.to_owned()]),
     };
+
+    // A group that consumes lite topics reports their lag under the parent topic.
     let mut stats = ConsumeStats::default();
-    let is_asked = |parent: String| asked == ("", "") || topics.contains(&parent);
-    if bound_parent(broker, group).is_some_and(is_asked)
+    let wants_all_topics = requested_topic.is_empty() && requested_list.is_empty();
+    let is_requested = |parent: String| wants_all_topics || topics.contains(&parent);
+    if bound_parent(broker, group).is_some_and(is_requested)
         && let Some(lag) = LiteConsumerGroupLag::of(broker, group, 0)
     {
         let lag = lag.require_times()?;
@@ -58,8 +60,9 @@ pub(crate) fn get_consume_stats(
             stats.lite_lag_top_k = lag.top_lite_topics_by_count;
         }
     }
+
     let scanner = BacklogScanner::new(broker);
-    for name in topics.iter().filter(|name| read.reads(name)) {
+    for name in topics.iter().filter(|name| group_topics.reads(name)) {
         let Some(topic) = broker.metadata.topics.get(name) else {
             continue;
         };
@@ -73,21 +76,23 @@ pub(crate) fn get_broker_consume_stats(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let only_ordered = request.flag("isOrder");
+    let is_order_only = request.flag("isOrder");
     let mut list = ConsumeStatsList {
         broker_addr: Some(broker.node.address()),
         ..ConsumeStatsList::default()
     };
+
     let scanner = BacklogScanner::new(broker);
     for group in broker.metadata.groups.names() {
-        let mut of_group = Vec::new();
+        let mut group_stats = Vec::new();
         for name in ConsumerGroupTopicsSnapshot::of(broker, &group).in_statistics() {
             let Some(topic) = broker.metadata.topics.get(&name) else {
                 continue;
             };
-            if only_ordered && !topic.config.order {
+            if is_order_only && !topic.config.order {
                 continue;
             }
+
             let mut stats = ConsumeStats::default();
             add_consume_stats(broker, &scanner, &group, &topic, &mut stats)?;
             for offsets in stats.offset_table.values() {
@@ -95,22 +100,27 @@ pub(crate) fn get_broker_consume_stats(
                 list.total_inflight_diff += offsets.pull_offset.unwrap_or(offsets.consumer_offset)
                     - offsets.consumer_offset;
             }
-            of_group.push(stats);
+            group_stats.push(stats);
         }
-        if !only_ordered && let Some(lag) = LiteConsumerGroupLag::of(broker, &group, 0) {
-            of_group.push(ConsumeStats {
+
+        if !is_order_only && let Some(lag) = LiteConsumerGroupLag::of(broker, &group, 0) {
+            group_stats.push(ConsumeStats {
                 lite_lag: Some(lag.unacked_message_count),
                 ..ConsumeStats::default()
             });
         }
+
         list.consume_stats_list
-            .push(BTreeMap::from([(group, of_group)]));
+            .push(BTreeMap::from([(group, group_stats)]));
     }
+
     ok_keyed(request, &list)
 }
 
-/// Stock tools subtract the two offsets. So the consumer offset is reported past the messages that
-/// follow it and that the group's tag filter excludes.
+/// Adds the offsets of each queue of `topic`, and the group's consumption rate, to `stats`.
+///
+/// Stock tools compute the lag by subtracting the consumer offset from the broker offset. So the
+/// reported consumer offset skips the next messages if the group's tag filter excludes them.
 fn add_consume_stats(
     broker: &BrokerState,
     scanner: &BacklogScanner<'_>,
@@ -121,6 +131,7 @@ fn add_consume_stats(
     let name = topic.name();
     let leases = broker.pop_leases.find(group, name);
     let filter = scanner.filter(group, name);
+
     for queue_id in 0..topic.config.read_queue_nums {
         let (_, broker_offset) = broker.store.offset_range(name, queue_id)?;
         let committed = broker.metadata.offsets.query(group, name, queue_id);
@@ -131,26 +142,19 @@ fn add_consume_stats(
         )?;
         let consumer_offset = backlog.first_offset;
         let filtered_count = broker_offset - consumer_offset - backlog.message_count;
-        let pull_offset = broker
+
+        let recorded_pull_offset = broker
             .metadata
             .offsets
             .query_pull_offset(group, name, queue_id)
             .unwrap_or(0)
             .max(consumer_offset);
-        // Leases survive a restart, unlike the offset up to which consumers have read.
-        let leased = leases.as_ref().and_then(|leases| {
-            let topic_kind = PopSourceTopicKind::Topic;
-            let queue = leases
-                .lock()?
-                .queues
-                .get(&PopTopicKindAndQueueId {
-                    topic_kind,
-                    id: queue_id,
-                })?
-                .next_pop_offset();
-            Some(queue)
-        });
-        let pull_offset = pull_offset.max(leased.unwrap_or(0));
+        // Leases survive a restart, unlike the pull offset.
+        let pop_offset = leases
+            .as_ref()
+            .and_then(|leases| next_pop_offset(leases, queue_id));
+        let pull_offset = recorded_pull_offset.max(pop_offset.unwrap_or(0));
+
         let last_timestamp = match consumer_offset {
             0 => 0,
             offset => broker
@@ -159,6 +163,7 @@ fn add_consume_stats(
                 .unwrap_or(0)
                 .max(0),
         };
+
         let offsets = OffsetWrapper {
             broker_offset,
             consumer_offset,
@@ -171,8 +176,19 @@ fn add_consume_stats(
             offsets,
         );
     }
+
     stats.consume_tps += broker.node.stats.group_tps(name, group);
     Ok(())
+}
+
+/// Returns the first offset of a queue that was never popped, or `None` if the queue has no leases.
+fn next_pop_offset(leases: &GroupTopicPopLeases, queue_id: i32) -> Option<i64> {
+    let queue = PopTopicKindAndQueueId {
+        topic_kind: PopSourceTopicKind::Topic,
+        id: queue_id,
+    };
+    let lease_queues = leases.lock()?;
+    Some(lease_queues.queues.get(&queue)?.next_pop_offset())
 }
 
 /// QUERY_TOPIC_CONSUME_BY_WHO (300): the groups that read the topic or have offsets for it.
@@ -185,25 +201,32 @@ pub(crate) fn query_topic_consume_by_who(
     ok_json(&GroupList { group_list })
 }
 
-/// QUERY_CORRECTION_OFFSET (308): for each queue the smallest offset of all groups but
-/// `filterGroups`; 2⁶³ − 1 where `compareGroup` is behind that. Upstream's response changes its own
-/// table (`ConsumerOffsetManager.queryMinOffsetInAllGroup`); this one only reads.
+/// QUERY_CORRECTION_OFFSET (308): for each queue, the smallest offset of all groups except
+/// `filterGroups`, or 2⁶³ − 1 if `compareGroup` lags behind that offset.
+///
+/// Upstream modifies its offset table while it responds
+/// (`ConsumerOffsetManager.queryMinOffsetInAllGroup`). This broker only reads.
 pub(crate) fn query_correction_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let topic = request.text("topic")?;
-    let compared = request.text("compareGroup")?;
-    let except: Vec<&str> = request.text_or_blank("filterGroups").split(',').collect();
+    let compared_group = request.text("compareGroup")?;
+    let excluded_groups: Vec<&str> = request.text_or_blank("filterGroups").split(',').collect();
+
     let offsets = &broker.metadata.offsets;
-    let mut smallest = offsets.min_offsets(topic, &except);
-    for (queue, offset) in offsets.offsets(compared, topic).unwrap_or_default() {
-        if let Some(least) = smallest.get_mut(&queue).filter(|least| **least > offset) {
-            *least = i64::MAX;
+    let mut min_offsets = offsets.min_offsets(topic, &excluded_groups);
+    for (queue, offset) in offsets.offsets(compared_group, topic).unwrap_or_default() {
+        if let Some(min_offset) = min_offsets
+            .get_mut(&queue)
+            .filter(|min_offset| **min_offset > offset)
+        {
+            *min_offset = i64::MAX;
         }
     }
+
     let body = QueryCorrectionOffsetBody {
-        correction_offsets: smallest,
+        correction_offsets: min_offsets,
     };
     ok_keyed(request, &body)
 }
@@ -255,37 +278,42 @@ pub(crate) fn query_consume_time_span(
         .ok_or_else(|| RequestError::topic_absent(name))?;
     let store = &broker.store;
     store.load_queues([name])?;
+
     let time_at = |queue_id, offset| {
         let time = store.store_time_at(name, queue_id, offset);
         time.map(|time| time.unwrap_or(-1))
     };
+
     let scanner = BacklogScanner::new(broker);
     let filter = scanner.filter(group, name);
+
     let span = |queue_id| -> Result<QueueTimeSpan, RequestError> {
-        let max = store.max_offset(name, queue_id);
+        let max_offset = store.max_offset(name, queue_id);
         let min_time = store.earliest_store_time(name, queue_id)?;
-        let max_time = if max > 0 {
-            time_at(queue_id, max - 1)?
+        let max_time = if max_offset > 0 {
+            time_at(queue_id, max_offset - 1)?
         } else {
             -1
         };
-        let consumed = broker
+
+        let committed_offset = broker
             .metadata
             .offsets
             .query(group, name, queue_id)
             .unwrap_or(0);
-        let backlog = scanner.scan((name, queue_id), &filter, consumed..max)?;
-        let consumed = backlog.first_offset;
-        let consume_time = if consumed > 0 {
-            time_at(queue_id, consumed - 1)?
+        let backlog = scanner.scan((name, queue_id), &filter, committed_offset..max_offset)?;
+        let next_offset = backlog.first_offset;
+        let consume_time = if next_offset > 0 {
+            time_at(queue_id, next_offset - 1)?
         } else {
             min_time
         };
         let delay = if backlog.message_count > 0 {
-            broker.node.clock.now_ms() - time_at(queue_id, consumed)?
+            broker.node.clock.now_ms() - time_at(queue_id, next_offset)?
         } else {
             0
         };
+
         Ok(QueueTimeSpan {
             consume_time_stamp: consume_time,
             consume_time_stamp_str: Some(time_text(consume_time)),
@@ -297,13 +325,14 @@ pub(crate) fn query_consume_time_span(
             min_time_stamp_str: Some(time_text(min_time)),
         })
     };
+
     let spans = (0..topic.config.read_queue_nums).map(span);
     ok_json(&QueryConsumeTimeSpanBody {
         consume_time_span_set: spans.collect::<Result<_, _>>()?,
     })
 }
 
-/// `yyyy-MM-dd#HH:mm:ss:SSS` in local time.
+/// Formats a timestamp as `yyyy-MM-dd#HH:mm:ss:SSS` in local time.
 fn time_text(millis: i64) -> String {
     let time = jiff::Timestamp::from_millisecond(millis)
         .unwrap_or_default()
@@ -330,15 +359,19 @@ fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHand
         "" => broker.metadata.offsets.topics_of_group(source),
         topic => BTreeSet::from([topic.to_owned()]),
     };
-    let read = ConsumerGroupTopicsSnapshot::of(broker, source);
+
+    let source_topics = ConsumerGroupTopicsSnapshot::of(broker, source);
     for topic in topics {
         if broker.metadata.topics.get(&topic).is_none() {
-            tracing::warn!(topic, "clone offsets: no such topic");
-        } else if !request.flag("offline") && !read.reads(&topic) {
+            tracing::warn!(
+                topic,
+                "skipped cloning the offsets of a topic that does not exist"
+            );
+        } else if !request.flag("offline") && !source_topics.reads(&topic) {
             tracing::warn!(
                 topic,
                 group = source,
-                "clone offsets: the group is online without this topic"
+                "skipped cloning the offsets of a topic that the online group does not subscribe to"
             );
         } else {
             let offsets = &broker.metadata.offsets;
@@ -363,6 +396,7 @@ pub(crate) fn query_consume_queue(
             "{queue_id}@{topic} is not exist!"
         )));
     };
+
     let group = request.text_or_blank("consumerGroup");
     let mut response = QueryConsumeQueueResponseBody {
         max_queue_index: queue.max_offset(),
@@ -376,23 +410,25 @@ pub(crate) fn query_consume_queue(
             Some(_) => "null".to_owned(),
         });
     }
-    let count = usize::try_from(count.clamp(0, MAX_QUEUE_ENTRIES)).unwrap_or(0);
-    let units = broker
+
+    let max_count = usize::try_from(count.clamp(0, MAX_QUEUE_ENTRIES)).unwrap_or(0);
+    let entries = broker
         .store
-        .query_consume_queue(topic, queue_id, index, count)?;
-    if units.is_empty() {
+        .query_consume_queue(topic, queue_id, index, max_count)?;
+    if entries.is_empty() {
         let remark = format!("Index {index} of {queue_id}@{topic} is not exist!");
         return Ok(RemotingCommand::response(response_code::SUCCESS)
             .json_body(&response)
             .with_remark(remark));
     }
+
     // `eval` stays false: upstream sets it only if the subscription has a compiled SQL92 filter.
-    let data = |(physic_offset, physic_size, tags_code)| ConsumeQueueData {
+    let to_queue_data = |(physic_offset, physic_size, tags_code)| ConsumeQueueData {
         physic_offset,
         physic_size,
         tags_code,
         ..ConsumeQueueData::default()
     };
-    response.queue_data = Some(units.into_iter().map(data).collect());
+    response.queue_data = Some(entries.into_iter().map(to_queue_data).collect());
     ok_json(&response)
 }

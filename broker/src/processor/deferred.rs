@@ -1,4 +1,4 @@
-//! Responses that wait until the log is written, to requests other than sends.
+//! Responses to requests other than sends that wait until the log is written.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::append::group_commit::{ResponseDurabilityRequirement, SendAckWriter};
 
-/// What the response repeats from its request.
+/// The details of a request that are needed to respond to it later.
 #[derive(Clone, Copy)]
 pub(super) struct DeferredResponseContext {
     pub(super) correlation: OwnedRequestCorrelationFields,
@@ -30,7 +30,7 @@ impl DeferredResponseContext {
         }
     }
 
-    /// A response that waits for the log.
+    /// Builds a successful response that is held until the log meets `target`.
     pub(super) fn pending(
         &self,
         payload: SendAckPayload,
@@ -41,6 +41,7 @@ impl DeferredResponseContext {
             end_phy_offset,
             pending_ack_table_epoch: ack_epoch,
         } = target;
+
         PendingSendAck {
             level,
             ack: SendAck {
@@ -60,7 +61,7 @@ impl DeferredResponseContext {
     }
 }
 
-/// Writes the log and sends the response when its position is reached.
+/// Starts a write of the log, and sends `pending` once the log has reached its position.
 pub(super) fn respond(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -68,10 +69,10 @@ pub(super) fn respond(
 ) {
     broker.store.drive();
     let mut out = BytesMut::new();
-    let mut round = SendAckWriter::new(broker);
-    let ids = &mut String::new();
-    round.write_acks(connection, std::iter::once(pending), &mut out, ids);
-    round.end();
+    let mut ack_writer = SendAckWriter::new(broker);
+    let id_buffer = &mut String::new();
+    ack_writer.write_acks(connection, std::iter::once(pending), &mut out, id_buffer);
+    ack_writer.end();
     if !out.is_empty() {
         connection.send_encoded(&out);
     }

@@ -16,6 +16,7 @@ use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
 use crate::context::BrokerContext;
 use crate::replication::dledger::service::DLedgerHandle;
 
+/// Returns this broker's Raft group, or an error if it is not a member of one.
 fn group(broker: &BrokerContext) -> Result<&DLedgerHandle, RequestError> {
     broker.dledger.get().ok_or_else(|| {
         RequestError::new(
@@ -25,36 +26,40 @@ fn group(broker: &BrokerContext) -> Result<&DLedgerHandle, RequestError> {
     })
 }
 
+/// Parses a member name, such as `n0`, into its id.
 fn member(name: &str) -> Result<u64, RequestError> {
     id_of(name).ok_or_else(|| {
         RequestError::system_error(format!("{name} is not the id of a member, such as n0"))
     })
 }
 
-fn refused(group: &DLedgerHandle, why: &member::RaftAdminRequestError) -> RequestError {
-    if *why != member::RaftAdminRequestError::NotLeader {
-        return RequestError::system_error(why.describe(|id| match group.status() {
-            Some(own) => display_name(own.id, id),
+/// Converts the Raft group's rejection into an error for the client. If this member is not the
+/// leader, the error names the leader.
+fn to_request_error(group: &DLedgerHandle, error: &member::RaftAdminRequestError) -> RequestError {
+    if *error != member::RaftAdminRequestError::NotLeader {
+        return RequestError::system_error(error.describe(|id| match group.status() {
+            Some(own_status) => display_name(own_status.id, id),
             None => name_of(id),
         }));
     }
+
     let leader = group
         .status()
-        .and_then(|s| Some(display_name(s.id, s.role.leader?)))
+        .and_then(|status| Some(display_name(status.id, status.role.leader?)))
         .unwrap_or_else(|| "nobody".to_owned());
     RequestError::new(
         response_code::SERVICE_NOT_AVAILABLE,
-        format!("{why}: {leader} does"),
+        format!("{error}: {leader} does"),
     )
 }
 
-/// The group's membership. Only the leader may answer it.
-fn conf(group: &DLedgerHandle) -> Result<Membership, RequestError> {
+/// Returns the group's membership. Fails unless this member is the leader.
+fn leader_membership(group: &DLedgerHandle) -> Result<Membership, RequestError> {
     group
         .status()
-        .filter(|s| s.role.role == RaftRole::Leading)
-        .map(|s| s.membership)
-        .ok_or_else(|| refused(group, &member::RaftAdminRequestError::NotLeader))
+        .filter(|status| status.role.role == RaftRole::Leading)
+        .map(|status| status.membership)
+        .ok_or_else(|| to_request_error(group, &member::RaftAdminRequestError::NotLeader))
 }
 
 /// DLEDGER_STATUS (20101).
@@ -73,12 +78,13 @@ pub(crate) fn transfer_leadership(
     let group = group(broker)?;
     let header: DLedgerTransferLeadershipRequestHeader = request.header()?;
     let target = header.target_id.as_deref().map(member).transpose()?;
+
     crate::forward::prepare_transfer(&broker.state);
-    group.transfer(target).map_err(|why| {
-        if why != member::RaftAdminRequestError::Busy {
+    group.transfer(target).map_err(|error| {
+        if error != member::RaftAdminRequestError::Busy {
             broker.state.clients.forwarding.end_transfer();
         }
-        refused(group, &why)
+        to_request_error(group, &error)
     })?;
     ok()
 }
@@ -92,13 +98,14 @@ pub(crate) fn add_member(
     let group = group(broker)?;
     let header: DLedgerAddMemberRequestHeader = request.header()?;
     let id = member(&header.id)?;
-    if conf(group)?.contains(id) {
+    if leader_membership(group)?.contains(id) {
         return ok();
     }
+
     let address = header.address;
     group
         .change(RaftMembershipChange::AddLearner { id, address })
-        .map_err(|why| refused(group, &why))?;
+        .map_err(|error| to_request_error(group, &error))?;
     ok()
 }
 
@@ -111,11 +118,12 @@ pub(crate) fn remove_member(
     let group = group(broker)?;
     let header: DLedgerRemoveMemberRequestHeader = request.header()?;
     let id = member(&header.id)?;
-    if !conf(group)?.contains(id) {
+    if !leader_membership(group)?.contains(id) {
         return ok();
     }
+
     group
         .change(RaftMembershipChange::Remove { id })
-        .map_err(|why| refused(group, &why))?;
+        .map_err(|error| to_request_error(group, &error))?;
     ok()
 }

@@ -30,7 +30,8 @@ use crate::forward::{
 use crate::pull::subscription;
 use crate::request_error::busy;
 
-/// How long a client has for a request of the master; as long as the master waits.
+/// How long a client has to respond to a request from the master. The master waits for the same
+/// time.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ForwardedRequestOrigin for Arc<Connection> {
@@ -42,7 +43,7 @@ impl ForwardedRequestOrigin for Arc<Connection> {
         let client = Arc::clone(self);
         Box::new(move |master, request| {
             if client.is_congested() {
-                // A transaction is checked again later.
+                // Rejecting is safe: the master checks a transaction again later.
                 master.send(&RemotingCommand::from(busy()).reply_to(&request));
             } else if request.is_oneway() {
                 client.oneway(request);
@@ -61,11 +62,11 @@ impl ForwardedRequestOrigin for Arc<Connection> {
 
 /// The outcome of [`intercept`] for a request.
 pub(super) enum Interception {
-    /// This broker has to serve it.
+    /// This broker must serve the request.
     ServeLocally,
-    /// Nothing: it is forwarded, deferred or refused.
+    /// The request was forwarded, deferred or rejected, so there is nothing left to do.
     Handled,
-    /// It is a oneway send, which must be offered again after this time.
+    /// The request is a oneway send, which must be set aside and retried after this delay.
     SetAside(Duration),
 }
 
@@ -82,6 +83,7 @@ pub(super) fn intercept(
     let Some(policy) = policy(broker, request) else {
         return Interception::ServeLocally;
     };
+
     let header = &request.header;
     let sender_term = if header.flag & FLAG_FORWARDED != 0 {
         header.ext_get(MASTER_TERM).and_then(|t| t.parse().ok())
@@ -89,27 +91,32 @@ pub(super) fn intercept(
         None
     };
     let mut decision = forwarder.decide(broker, connection, policy, sender_term);
+
+    // Authorize lease changes here, because an Apache master would serve them with this broker's
+    // permissions.
     if policy == ForwardToMasterPolicy::AlsoWithFixedRoles
         && matches!(decision, ForwardToMasterDecision::Forward(_))
-        && let Err(refused) = pop::authorize_lease_change(broker, principal, request)
+        && let Err(error) = pop::authorize_lease_change(broker, principal, request)
     {
-        decision = ForwardToMasterDecision::Refuse(refused);
+        decision = ForwardToMasterDecision::Refuse(error);
     }
-    let refused = match decision {
+
+    let error = match decision {
         ForwardToMasterDecision::Local => return Interception::ServeLocally,
         ForwardToMasterDecision::Hold(delay) => {
             connection.defer_request(delay);
             return Interception::Handled;
         }
-        ForwardToMasterDecision::Refuse(refused) => {
-            // It waits aside, so that the client's other requests are still refused in time.
+        ForwardToMasterDecision::Refuse(error) => {
+            // A oneway send is set aside, so that the client's other requests are still rejected in
+            // time.
             if header.is_oneway()
                 && is_send(header.code)
                 && let Some(delay) = forwarder.hold_oneway_send()
             {
                 return Interception::SetAside(delay);
             }
-            refused
+            error
         }
         ForwardToMasterDecision::Forward(link) if link.is_congested() => {
             connection.defer_request(BACKPRESSURE_PAUSE);
@@ -128,6 +135,9 @@ pub(super) fn intercept(
                 forward(broker, connection, principal, &link, request, memory);
                 return Interception::Handled;
             }
+
+            // There is no memory. Wait for the connection's requests in flight to free some, or
+            // reject.
             if connection.in_flight() > 0 && !is_poll(header.code) {
                 connection.defer_request(BACKPRESSURE_PAUSE);
                 return Interception::Handled;
@@ -135,26 +145,33 @@ pub(super) fn intercept(
             busy()
         }
     };
-    let refusal = refusal(broker, header.code, refused);
+
+    let refusal = refusal(broker, header.code, error);
     if RefusalPolicy::of_connection(broker, connection, request).sends(&refusal) {
         respond_inline(&refusal.reply_to(request), out);
     }
     Interception::Handled
 }
 
-/// A request that is forwarded or throttled may wait for long, so it takes only spare memory. A
-/// large send, for which that may never be enough, takes any if its connection has none in flight.
+/// Reserves memory for a request that is forwarded or throttled.
+///
+/// Such a request may wait for a long time, so it takes only spare memory. That may never be enough
+/// for a large send, which therefore takes any free memory if its connection has no request in
+/// flight.
 pub(super) fn reserve(
     broker: &BrokerState,
     connection: &Connection,
     bytes: usize,
 ) -> Option<MemoryReservation> {
     let pool = &broker.node.memory.requests;
-    let is_single = bytes > SMALL_BYTES && connection.in_flight() == 0;
-    pool.try_reserve_spare(bytes)
-        .or_else(|| is_single.then(|| pool.try_reserve(bytes)).flatten())
+    let is_lone_large_request = bytes > SMALL_BYTES && connection.in_flight() == 0;
+    match pool.try_reserve_spare(bytes) {
+        None if is_lone_large_request => pool.try_reserve(bytes),
+        reservation => reservation,
+    }
 }
 
+/// Returns when a request is forwarded to the master, or `None` if it is always served locally.
 fn policy(
     broker: &BrokerState,
     request: &RemotingRequestView<'_>,
@@ -174,8 +191,11 @@ fn policy(
     }
 }
 
-/// A slave that may be read keeps the pulls that are meant for it: those without an offset to
-/// commit, which consumers send only to a master, unless they would wait for new messages.
+/// Returns when a pull is forwarded to the master.
+///
+/// With `slaveReadEnable`, a slave serves the pulls that are meant for it, unless they would wait
+/// for new messages. It recognizes them by the missing commit offset, which consumers send only to
+/// a master.
 fn pull_policy(
     broker: &BrokerState,
     request: &RemotingRequestView<'_>,
@@ -186,22 +206,38 @@ fn pull_policy(
     if !broker.node.config().slave_read_enable {
         return Some(ForwardToMasterPolicy::Read);
     }
+
     let pull = PullHeader::parse(&request.header).ok()?;
-    let has = |flag: i32| pull.sys_flag & flag != 0;
-    let end = || broker.store.cached_end_offset(&pull.topic, pull.queue_id);
-    let is_for_master = has(pull_sys_flag::COMMIT_OFFSET)
-        || has(pull_sys_flag::SUSPEND) && end().is_none_or(|end| pull.queue_offset >= end)
-        // It serves only pulls of consumers from which it has had a heartbeat.
-        || !has(pull_sys_flag::SUBSCRIPTION)
-            && broker.clients.consumers.group(&pull.consumer_group).is_none();
+    let has_flag = |flag: i32| pull.sys_flag & flag != 0;
+    let would_wait = || {
+        has_flag(pull_sys_flag::SUSPEND)
+            && broker
+                .store
+                .cached_end_offset(&pull.topic, pull.queue_id)
+                .is_none_or(|end_offset| pull.queue_offset >= end_offset)
+    };
+    // A slave knows a consumer's subscription only from the pull itself or from a heartbeat.
+    let lacks_subscription = || {
+        !has_flag(pull_sys_flag::SUBSCRIPTION)
+            && broker
+                .clients
+                .consumers
+                .group(&pull.consumer_group)
+                .is_none()
+    };
+    let is_for_master =
+        has_flag(pull_sys_flag::COMMIT_OFFSET) || would_wait() || lacks_subscription();
     if is_for_master {
         return Some(ForwardToMasterPolicy::IfReachable);
     }
-    // Also a slave that is still filling serves the messages that it has.
+
+    // Even a slave that is still catching up serves the messages that it has.
     (broker.node.role.role() == ReplicaRole::Undecided)
         .then_some(ForwardToMasterPolicy::IfUndecided)
 }
 
+/// Sends a request to the master, and relays the response to the client from a separate task, which
+/// holds `memory` until then.
 fn forward(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -211,37 +247,39 @@ fn forward(
     memory: MemoryReservation,
 ) {
     let mut command = request.to_command();
-    let reply = request.reply_key();
+    let correlation = request.reply_key();
     if matches!(command.code, code::PULL_MESSAGE | code::LITE_PULL_MESSAGE)
         && let Ok(pull) = PullHeader::parse(&request.header)
     {
         command = subscription::add_subscription(broker, connection, &pull, command);
     }
+
     let principal = &access::signer(broker, connection, principal, request);
     let code = command.code;
-    let empty = empty_poll_response(&command);
-    let in_flight = if is_poll(code) { 0 } else { request.frame_len };
-    connection.begin_waiting(in_flight);
-    let response = link.send(broker, principal, command);
+    let empty_response = empty_poll_response(&command);
+    let in_flight_bytes = if is_poll(code) { 0 } else { request.frame_len };
+    connection.begin_waiting(in_flight_bytes);
+    let master_response = link.send(broker, principal, command);
+
     let translate = namespace::response_translator(request);
     let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         let _memory = memory;
-        let response = match (translate(response.await), empty) {
+        let response = match (translate(master_response.await), empty_response) {
             (Ok(response), _) | (Err(_), Some(response)) => response,
-            (Err(failed), None) => refusal(&broker, code, failed),
+            (Err(error), None) => refusal(&broker, code, error),
         };
-        connection.end_waiting(in_flight);
+        connection.end_waiting(in_flight_bytes);
         if refusal_policy.sends(&response) {
-            connection.relay(response.reply_to(&reply));
+            connection.relay(response.reply_to(&correlation));
         }
     });
 }
 
-/// The response to a pull or a pop after which its consumer asks again at once. After an error it
-/// would wait for 3 s.
+/// Returns an empty response to a pull or a pop, which makes the consumer poll again immediately.
+/// After an error response it would wait for 3 s.
 fn empty_poll_response(request: &RemotingCommand) -> Option<RemotingCommand> {
     match request.code {
         code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => {
@@ -262,11 +300,12 @@ fn empty_poll_response(request: &RemotingCommand) -> Option<RemotingCommand> {
     }
 }
 
-/// Java's clients read some fields before they look at the response code.
-fn refusal(broker: &BrokerState, request: i32, refused: RequestError) -> RemotingCommand {
-    let response = RemotingCommand::from(refused);
-    match request {
-        _ if is_send(request) => {
+/// Builds the error response to a request, with the fields that Java's clients read before they
+/// check the response code.
+fn refusal(broker: &BrokerState, request_code: i32, error: RequestError) -> RemotingCommand {
+    let response = RemotingCommand::from(error);
+    match request_code {
+        _ if is_send(request_code) => {
             let config = broker.node.config();
             response
                 .with_ext("MSG_REGION", &config.region_id)

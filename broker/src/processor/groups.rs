@@ -27,22 +27,24 @@ use crate::pull::subscription::READ_FORBIDDEN_BIT;
 
 /// Checks the new configuration of a group. Its attributes are changes, `+key` or `-key`
 /// (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
-fn checked(
+fn validate_group_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
     mut config: SubscriptionGroupConfig,
 ) -> Result<SubscriptionGroupConfig, RequestError> {
     validate_group(&config.group_name).map_err(|error| invalid(error.to_string()))?;
+
     let current = broker.metadata.groups.find(&config.group_name);
-    let known = current.as_ref().map(|group| group.attributes.clone());
+    let current_attributes = current.as_ref().map(|group| group.attributes.clone());
     let changes = attributes::changes(&config.attributes);
-    config.attributes = attributes::alter(attributes::of_groups, known, &changes)?;
+    config.attributes = attributes::alter(attributes::of_groups, current_attributes, &changes)?;
     check_quota(
         broker,
         request,
         &config.group_name,
         Quota::of_attributes(&config.attributes),
     )?;
+
     if current.is_none() && Authorizer::of(broker).is_some() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", config.group_name);
         if broker
@@ -57,19 +59,23 @@ fn checked(
     Ok(config)
 }
 
-/// Refuses a change or deletion of the group that changes its quota, unless the sender may do that.
+/// Rejects an update or deletion that changes the group's quota to `new_quota`, unless the sender
+/// may change quotas.
 fn check_quota(
     broker: &BrokerState,
     request: &RemotingCommand,
     name: &str,
-    after: Quota,
+    new_quota: Quota,
 ) -> Result<(), RequestError> {
-    let before = broker.metadata.groups.find(name);
-    let before = before.map_or_else(Quota::default, |group| {
-        Quota::of_attributes(&group.attributes)
-    });
-    check_quota_change(broker, request, [before, after])
-        .map_err(|denied| RequestError::new(response_code::NO_PERMISSION, denied.to_string()))
+    let old_quota = broker
+        .metadata
+        .groups
+        .find(name)
+        .map_or_else(Quota::default, |group| {
+            Quota::of_attributes(&group.attributes)
+        });
+    check_quota_change(broker, request, [old_quota, new_quota])
+        .map_err(|error| RequestError::new(response_code::NO_PERMISSION, error.to_string()))
 }
 
 /// UPDATE_AND_CREATE_SUBSCRIPTIONGROUP (200).
@@ -77,7 +83,7 @@ pub(crate) fn update_and_create_subscription_group(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let config = checked(broker, request, body(request)?)?;
+    let config = validate_group_config(broker, request, body(request)?)?;
     broker
         .metadata
         .groups
@@ -95,7 +101,7 @@ pub(crate) fn update_and_create_subscription_group_list(
     let groups: Vec<_> = list
         .group_config_list
         .into_iter()
-        .map(|config| checked(broker, request, config))
+        .map(|config| validate_group_config(broker, request, config))
         .collect::<Result<_, _>>()?;
     broker
         .metadata
@@ -119,10 +125,12 @@ pub(crate) fn get_all_subscription_group(
         &wrapper.data_version,
         total,
     )?;
+
     let response = RemotingCommand::response(response_code::SUCCESS);
     let Some(page) = page else {
         return Ok(response.json_body(&wrapper));
     };
+
     let rows = std::mem::take(groups).into_iter();
     *groups = rows.skip(page.start).take(page.len()).collect();
     Ok(response
@@ -130,7 +138,8 @@ pub(crate) fn get_all_subscription_group(
         .json_body(&wrapper))
 }
 
-/// Needs the permission of a consumer, whose first heartbeat would create the group, too.
+/// The creation of a group by GET_SUBSCRIPTIONGROUP_CONFIG. It needs a consumer's permission,
+/// because a consumer's first heartbeat would create the group too.
 struct GroupCreation<'a>(&'a str);
 
 impl AccessControlledRequest for GroupCreation<'_> {
@@ -153,13 +162,21 @@ pub(crate) fn get_subscription_group(
 ) -> RequestHandlerResult {
     let name = request.text("group")?;
     let groups = &broker.metadata.groups;
+
     let may_create = || {
         broker.node.config().auto_create_subscription_group
             && request.ext_bool(AUTO_CREATE_FIELD) != Some(false)
             && principal.authorize(GroupCreation(name)).is_ok()
     };
-    let created = || may_create().then(|| groups.find_or_create(name, true))?;
-    match groups.find(name).or_else(created) {
+    let create = || {
+        if may_create() {
+            groups.find_or_create(name, true)
+        } else {
+            None
+        }
+    };
+
+    match groups.find(name).or_else(create) {
         Some(group) => ok_json(&*group),
         None => Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
@@ -168,8 +185,8 @@ pub(crate) fn get_subscription_group(
     }
 }
 
-/// UPDATE_AND_GET_GROUP_FORBIDDEN (353): whether the group may read the topic; changes that first
-/// if `readable` is given.
+/// UPDATE_AND_GET_GROUP_FORBIDDEN (353): returns whether the group may read the topic. If the
+/// request has `readable`, it changes that setting first.
 pub(crate) fn update_and_get_group_forbidden(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -189,6 +206,7 @@ pub(crate) fn update_and_get_group_forbidden(
             .forbid(&config, topic, READ_FORBIDDEN_BIT, !readable)
             .map_err(RequestError::unchanged)?;
     }
+
     ok_json(&GroupForbidden {
         group: group.to_owned(),
         readable: !groups.is_forbidden(group, topic, READ_FORBIDDEN_BIT),
@@ -202,14 +220,14 @@ pub(crate) fn delete_subscription_group(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let name = request.text("groupName")?;
-    let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
+    let deletes_offsets = request.flag("cleanOffset") || request.flag("removeOffset");
     check_quota(broker, request, name, Quota::default())?;
     leases::wait_loaded(broker)?;
-    confirm_deletion(broker, || delete_group(broker, name, offsets))?;
+    confirm_deletion(broker, || delete_group(broker, name, deletes_offsets))?;
     ok()
 }
 
-/// DELETE_SUBSCRIPTION_GROUP_LIST (5003) of 5.5.1: the same for several groups.
+/// DELETE_SUBSCRIPTION_GROUP_LIST (5003) of 5.5.1: deletes several groups.
 pub(crate) fn delete_subscription_group_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -222,6 +240,7 @@ pub(crate) fn delete_subscription_group_list(
     for name in names {
         check_quota(broker, request, name, Quota::default())?;
     }
+
     leases::wait_loaded(broker)?;
     for name in names {
         confirm_deletion(broker, || delete_group(broker, name, list.clean_offset))?;
@@ -229,8 +248,12 @@ pub(crate) fn delete_subscription_group_list(
     ok()
 }
 
-fn delete_group(broker: &BrokerState, name: &str, offsets: bool) -> Result<(), RequestError> {
-    if offsets {
+fn delete_group(
+    broker: &BrokerState,
+    name: &str,
+    deletes_offsets: bool,
+) -> Result<(), RequestError> {
+    if deletes_offsets {
         leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
         // Without its offsets, a new group of this name would get all old retries again.
         let topics = broker.metadata.offsets.topics_of_group(name);
@@ -242,6 +265,6 @@ fn delete_group(broker: &BrokerState, name: &str, offsets: bool) -> Result<(), R
         )?;
     }
     broker
-        .delete_group(name, offsets)
+        .delete_group(name, deletes_offsets)
         .map_err(RequestError::unchanged)
 }

@@ -37,8 +37,8 @@ pub(crate) fn body<T: serde::de::DeserializeOwned>(
     })
 }
 
-/// Access to ext fields by name. A missing field is an error only when it is read as required; a
-/// number that does not parse always is.
+/// Access to ext fields by name. A missing field is an error only for the getters of required
+/// fields. A number that cannot be parsed is always an error.
 pub(crate) trait ExtFieldGetters {
     fn text(&self, name: &str) -> Result<&str, RequestError>;
     fn text_or_blank(&self, name: &str) -> &str;
@@ -87,7 +87,8 @@ impl ExtFieldGetters for RemotingCommand {
     }
 }
 
-/// Most rows in one page of GET_ALL_TOPIC_CONFIG and GET_ALL_SUBSCRIPTIONGROUP_CONFIG.
+/// The maximum number of rows in a page of GET_ALL_TOPIC_CONFIG and
+/// GET_ALL_SUBSCRIPTIONGROUP_CONFIG.
 const MAX_PAGE_ROWS: usize = 2_000;
 
 /// Returns the requested page of a table, sorted by name, or `None` if the request asks for no
@@ -99,29 +100,37 @@ const MAX_PAGE_ROWS: usize = 2_000;
 /// takes the last row if that row would be alone on the next page.
 pub(crate) fn page(
     request: &RemotingCommand,
-    (from_field, most_field): (&str, &str),
+    (start_field, max_rows_field): (&str, &str),
     version: &DataVersion,
-    rows: usize,
+    row_count: usize,
 ) -> Result<Option<std::ops::Range<usize>>, RequestError> {
-    let Some(from) = request.optional_number::<usize>(from_field)? else {
+    let Some(requested_start) = request.optional_number::<usize>(start_field)? else {
         return Ok(None);
     };
-    let asked: Option<DataVersion> = request
+
+    let client_version: Option<DataVersion> = request
         .ext("dataVersion")
         .and_then(|text| json::from_slice(text.as_bytes()).ok());
-    let from = if asked.as_ref() == Some(version) {
-        from.min(rows)
+    let start = if client_version.as_ref() == Some(version) {
+        requested_start.min(row_count)
     } else {
         0
     };
-    let most = request
-        .number_or(most_field, MAX_PAGE_ROWS)?
+
+    let max_rows = request
+        .number_or(max_rows_field, MAX_PAGE_ROWS)?
         .clamp(1, MAX_PAGE_ROWS);
-    let end = from + most;
-    Ok(Some(from..if end + 1 >= rows { rows } else { end }))
+    let is_last_page = start + max_rows + 1 >= row_count;
+    let end = if is_last_page {
+        row_count
+    } else {
+        start + max_rows
+    };
+    Ok(Some(start..end))
 }
 
-/// A body with maps keyed by queues, in the form that the requesting program can read.
+/// Success with a JSON body that has maps keyed by queues, in the form that the client's language
+/// can read.
 pub(crate) fn ok_keyed<T: serde::Serialize>(
     request: &RemotingCommand,
     body: &T,
@@ -133,7 +142,7 @@ pub(crate) fn ok_keyed<T: serde::Serialize>(
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
 }
 
-/// An invalid value; upstream answers INVALID_PARAMETER.
+/// The error for an invalid value: INVALID_PARAMETER, as in upstream.
 pub(crate) fn invalid(remark: impl Into<String>) -> RequestError {
     RequestError::new(response_code::INVALID_PARAMETER, remark)
 }

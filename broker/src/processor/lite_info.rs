@@ -1,4 +1,4 @@
-//! What tools ask about lite topics (upstream `LiteManagerProcessor`).
+//! Requests with which tools inspect lite topics (upstream `LiteManagerProcessor`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,11 +16,12 @@ use crate::authorization::{Principal, inspected, names_of, wanting};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, first_unacknowledged};
 use crate::pop::pop_request::topic_of;
 
-/// Subscriptions in a response to GET_LITE_CLIENT_INFO, if the request has no limit.
+/// The number of subscriptions in a response to GET_LITE_CLIENT_INFO if the request sets no limit.
 const DEFAULT_SUBSCRIPTIONS: i32 = 1_000;
-/// Most subscriptions in such a response.
+/// The maximum number of subscriptions in a response to GET_LITE_CLIENT_INFO.
 const MAX_SUBSCRIPTIONS: i32 = 10_000;
-/// Most rows in a ranking of GET_LITE_GROUP_INFO. Each may read a message from disk.
+/// The maximum number of rows in a ranking of GET_LITE_GROUP_INFO. Each row may read a message from
+/// disk.
 const MAX_TOP_K: i32 = 1_000;
 
 /// GET_BROKER_LITE_INFO (200074).
@@ -31,18 +32,20 @@ pub(crate) fn get_broker_lite_info(
     let topics = broker.metadata.topics.table();
     let parents = topics.iter().filter(|topic| is_parent(topic));
     let leases = broker.pop_leases.all();
-    let leased = leases.iter().map(|leases| &leases.topic);
-    let leased = leased.filter(|queue| lite::parse_queue_name(queue).is_some());
-    let light_queues = broker.store.light_queue_count();
+    let leased_lite_topics = leases
+        .iter()
+        .filter(|leases| lite::parse_queue_name(&leases.topic).is_some());
+    let light_queue_count = broker.store.light_queue_count();
+
     ok_json(&GetBrokerLiteInfoResponseBody {
         store_type: "default".to_owned(),
         max_lmq_num: broker.node.config().max_lmq_consume_queue_num,
-        current_lmq_num: int(light_queues),
-        lite_subscription_count: int(broker.lite_subscriptions.len()),
-        order_info_count: int(leased.count()),
-        cq_table_size: int(topics.len() + light_queues),
-        offset_table_size: int(broker.metadata.offsets.light_offset_count()),
-        event_map_size: int(broker.lite_subscriptions.ready_len()),
+        current_lmq_num: java_int(light_queue_count),
+        lite_subscription_count: java_int(broker.lite_subscriptions.len()),
+        order_info_count: java_int(leased_lite_topics.count()),
+        cq_table_size: java_int(topics.len() + light_queue_count),
+        offset_table_size: java_int(broker.metadata.offsets.light_offset_count()),
+        event_map_size: java_int(broker.lite_subscriptions.ready_len()),
         topic_meta: parents
             .map(|topic| (topic.name().to_owned(), expiration_minutes(topic)))
             .collect(),
@@ -59,8 +62,8 @@ pub(crate) fn get_parent_topic_info(
     ok_json(&GetParentTopicInfoResponseBody {
         ttl: expiration_minutes(&*parent(broker, &topic)?),
         groups: groups_by_parent(broker).remove(&topic).unwrap_or_default(),
-        lmq_num: int(broker.store.light_queue_count()),
-        lite_topic_count: int(broker.store.lite_queue_count(&topic)),
+        lmq_num: java_int(broker.store.light_queue_count()),
+        lite_topic_count: java_int(broker.store.lite_queue_count(&topic)),
         topic,
     })
 }
@@ -81,6 +84,7 @@ pub(crate) fn get_lite_topic_info(
         .subscribers(topic.name(), name)
         .into_iter();
     let owner = topic.order_queues().and_then(|queues| queues.owner(name));
+
     ok_json(&GetLiteTopicInfoResponseBody {
         subscriber: subscribers
             .map(|(group, client_id)| ClientGroup { client_id, group })
@@ -109,18 +113,20 @@ pub(crate) fn get_lite_client_info(
         let remark = format!("the group {group} is bound to another topic than {topic}");
         return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
     }
+
     let limit = header.max_count.unwrap_or(DEFAULT_SUBSCRIPTIONS);
-    let client = broker
+    let registered_client = broker
         .lite_subscriptions
         .client(topic, group, &header.client_id);
-    let client = client.as_ref();
+    let client = registered_client.as_ref();
     let names = client.iter().flat_map(|client| &client.lite_topics);
+
     ok_json(&GetLiteClientInfoResponseBody {
         last_access_time: client.map_or(-1, |client| client.last_access_ms),
         last_consume_time: client.and_then(|c| c.last_consume_ms).unwrap_or(0),
-        lite_topic_count: client.map_or(-1, |client| int(client.lite_topics.len())),
+        lite_topic_count: client.map_or(-1, |client| java_int(client.lite_topics.len())),
         lite_topic_set: names
-            .take(rows(limit, MAX_SUBSCRIPTIONS))
+            .take(clamp_row_count(limit, MAX_SUBSCRIPTIONS))
             .map(|name| lite::queue_name(topic, name))
             .collect(),
         parent_topic: header.parent_topic,
@@ -138,12 +144,17 @@ pub(crate) fn get_lite_group_info(
     let header: GetLiteGroupInfoRequestHeader = request.header()?;
     let group = &header.group;
     let name = header.lite_topic.as_ref().filter(|name| !name.is_empty());
+
     let body = with_bound_group(broker, group, |bound| {
         let parent = [inspected(bound.parent_topic)];
         principal.check(request.code, || wanting(&parent), || names_of(&parent))?;
         let lag = match name {
             Some(name) => lag_in_one(broker, group, &bound, name),
-            None => lag_in_all(broker, group, rows(header.top_k.unwrap_or(0), MAX_TOP_K)),
+            None => lag_in_all(
+                broker,
+                group,
+                clamp_row_count(header.top_k.unwrap_or(0), MAX_TOP_K),
+            ),
         }?;
         Ok::<_, RequestError>(GetLiteGroupInfoResponseBody {
             group: group.clone(),
@@ -152,16 +163,19 @@ pub(crate) fn get_lite_group_info(
             ..lag
         })
     })??;
+
     ok_json(&body)
 }
 
+/// Returns a group's total lag in all lite topics, and the `top_k` that lag the most.
 fn lag_in_all(
     broker: &BrokerState,
     group: &str,
     top_k: usize,
 ) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
-    let lag = LiteConsumerGroupLag::of(broker, group, top_k).unwrap_or_default();
-    let lag = lag.require_times()?;
+    let lag = LiteConsumerGroupLag::of(broker, group, top_k)
+        .unwrap_or_default()
+        .require_times()?;
     Ok(GetLiteGroupInfoResponseBody {
         earliest_unconsumed_timestamp: lag.earliest_ms().unwrap_or(-1),
         total_lag_count: lag.unacked_message_count,
@@ -175,30 +189,35 @@ fn lag_in_all(
     })
 }
 
+/// Returns a group's offsets and lag in the lite topic `name`.
 fn lag_in_one(
     broker: &BrokerState,
     group: &str,
-    bound: &LiteConsumerGroupAttributes<'_>,
+    binding: &LiteConsumerGroupAttributes<'_>,
     name: &str,
 ) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
-    let queue = lite::queue_name(bound.parent_topic, name);
+    let queue = lite::queue_name(binding.parent_topic, name);
     let time_at = |offset| broker.store.store_time_at(&queue, 0, offset);
     let info = broker.store.light_queue(&queue);
-    let first = info.and_then(|info| first_unacknowledged(broker, group, bound, &queue, info));
-    let offsets = match info.zip(first) {
-        Some((info, first)) => Some(OffsetWrapper {
+    let first_unacked =
+        info.and_then(|info| first_unacknowledged(broker, group, binding, &queue, info));
+
+    let offsets = match info.zip(first_unacked) {
+        Some((info, first_unacked)) => Some(OffsetWrapper {
             broker_offset: info.max_offset,
-            consumer_offset: first,
-            last_timestamp: time_at(first - 1)?.unwrap_or(0),
+            consumer_offset: first_unacked,
+            last_timestamp: time_at(first_unacked - 1)?.unwrap_or(0),
             ..OffsetWrapper::default()
         }),
         None => None,
     };
-    let behind = offsets.as_ref().filter(|offsets| offsets.lag() > 0);
-    let earliest = behind.map_or(Ok(None), |offsets| time_at(offsets.consumer_offset))?;
+
+    let lagging_offsets = offsets.as_ref().filter(|offsets| offsets.lag() > 0);
+    let earliest_timestamp =
+        lagging_offsets.map_or(Ok(None), |offsets| time_at(offsets.consumer_offset))?;
     Ok(GetLiteGroupInfoResponseBody {
-        earliest_unconsumed_timestamp: earliest.unwrap_or(-1),
-        total_lag_count: info.map_or(-1, |_| behind.map_or(0, OffsetWrapper::lag)),
+        earliest_unconsumed_timestamp: earliest_timestamp.unwrap_or(-1),
+        total_lag_count: info.map_or(-1, |_| lagging_offsets.map_or(0, OffsetWrapper::lag)),
         lite_topic_offset_wrapper: offsets,
         ..GetLiteGroupInfoResponseBody::default()
     })
@@ -221,14 +240,17 @@ fn is_parent(topic: &Topic) -> bool {
     lite::is_parent(&topic.config.attributes)
 }
 
+/// Finds a topic, and fails unless it is a parent of lite topics.
 fn parent(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, RequestError> {
-    let topic = Some(topic_of(broker, name)?).filter(|topic| is_parent(topic));
-    topic.ok_or_else(|| {
+    let topic = topic_of(broker, name)?;
+    if !is_parent(&topic) {
         let remark = format!("the topic {name} has no lite topics: its message.type is not LITE");
-        RequestError::new(response_code::INVALID_PARAMETER, remark)
-    })
+        return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
+    }
+    Ok(topic)
 }
 
+/// Calls `read` with a group's lite attributes. Fails unless the group is bound to a parent topic.
 fn with_bound_group<T>(
     broker: &BrokerState,
     group: &str,
@@ -256,15 +278,15 @@ fn groups_by_parent(broker: &BrokerState) -> BTreeMap<String, BTreeSet<String>> 
 }
 
 fn expiration_minutes(topic: &Topic) -> i32 {
-    lite::expiration(&topic.config.attributes).map_or(-1, |time| int(time.as_secs() / 60))
+    lite::expiration(&topic.config.attributes).map_or(-1, |time| java_int(time.as_secs() / 60))
 }
 
-/// A count as Java's `int`.
-fn int(count: impl TryInto<i32>) -> i32 {
+/// Converts a count to Java's `int`, saturating at its maximum.
+fn java_int(count: impl TryInto<i32>) -> i32 {
     count.try_into().unwrap_or(i32::MAX)
 }
 
-/// The number of rows for a request that asks for `wanted`.
-fn rows(wanted: i32, most: i32) -> usize {
-    usize::try_from(wanted.min(most)).unwrap_or(0)
+/// Limits a requested number of rows to the range from 0 to `max_count`.
+fn clamp_row_count(requested_count: i32, max_count: i32) -> usize {
+    usize::try_from(requested_count.min(max_count)).unwrap_or(0)
 }

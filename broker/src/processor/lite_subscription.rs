@@ -11,10 +11,10 @@ use crate::authorization::Principal;
 use crate::forward::FORWARDED;
 use crate::pop::lite_subscription::change_subscriptions;
 
-/// Most changes in a request. Each holds a thread until it is durable.
+/// The maximum number of changes in a request. Each change blocks a thread until it is durable.
 const MAX_CHANGES: usize = 16;
 
-/// Carries out the changes in their order, up to the first that is refused. Blocks.
+/// Applies the changes in order, and stops at the first that is rejected. Blocks.
 pub(super) fn change_lite_subscriptions(
     broker: &Arc<BrokerState>,
     connection: u64,
@@ -30,7 +30,9 @@ pub(super) fn change_lite_subscriptions(
         let remark = format!("a request may have {MAX_CHANGES} changes of subscriptions");
         return Err(RequestError::new(response_code::ILLEGAL_OPERATION, remark));
     }
-    // Another broker group tells its clients itself what they have lost.
+
+    // A broker group that forwards a change notifies its own clients of lost subscriptions, so its
+    // connection is not recorded.
     let is_forwarded = request.ext(FORWARDED).is_some() && principal.may_be_forwarded();
     let connection = if is_forwarded { 0 } else { connection };
     for change in &changes {

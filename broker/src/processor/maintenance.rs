@@ -44,12 +44,14 @@ pub(crate) fn clean_unused_topic(
     if !broker.node.is_master() {
         return ok();
     }
+
     let table = broker.metadata.topics.table();
     let unused = broker.store.topics_except(|topic| {
         table.get(topic).is_some()
             || broker.metadata.topics.is_system_topic(topic)
             || store::is_light_queue(topic)
     });
+
     tracing::info!(
         topics = protocol::wording::and_list(&unused),
         "deleting the queues of unused topics"

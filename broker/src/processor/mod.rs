@@ -69,6 +69,7 @@ use crate::request_error::busy;
 use crate::send::put::PutMessageBuffers;
 
 impl RequestError {
+    /// Writes this error as the response to `request`.
     fn write(self, request: &RemotingRequestView<'_>, out: &mut BytesMut) {
         refuse_inline(self.into(), request, out);
     }
@@ -103,12 +104,13 @@ pub struct RemotingConnectionState {
     topics: Option<Arc<TopicTable>>,
     put_buffers: PutMessageBuffers,
     pending_acks: Vec<PendingSendAck>,
-    /// `acks_awaiting_topic_route` or `lease_changes` is not empty.
+    /// Whether `acks_awaiting_topic_route` or `lease_changes` has entries.
     has_deferred_responses: bool,
     /// Responses that must also wait until the name servers know the topic.
     acks_awaiting_topic_route: Vec<(PendingSendAck, Arc<Topic>)>,
     lease_changes: pop::PendingPopLeaseChanges,
-    /// Messages were appended and must be written with [`store::MessageStore::drive`].
+    /// Whether messages were appended that must still be written with
+    /// [`store::MessageStore::drive`].
     needs_commit_log_write: bool,
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
@@ -124,7 +126,7 @@ pub struct RemotingConnectionState {
 
 /// One listening port of the broker.
 pub struct RequestDispatcher {
-    /// The broker behind it.
+    /// The broker that this port serves.
     pub(crate) broker_context: Arc<BrokerContext>,
     /// Decides who may send which request, if access control is on.
     pub(crate) authorizer: Option<Authorizer>,
@@ -134,7 +136,7 @@ pub struct RequestDispatcher {
 }
 
 impl RequestDispatcher {
-    /// Finds out who has sent a request.
+    /// Authenticates the sender of a request.
     #[inline]
     fn admit(
         &self,
@@ -145,6 +147,7 @@ impl RequestDispatcher {
         if request.header.flag & FLAG_FORWARDED != 0 {
             check_target(&self.broker_context.state, request)?;
         }
+
         let Some(authorizer) = &self.authorizer else {
             let address = match request.header.flag & FLAG_FORWARDED {
                 0 => connection.peer(),
@@ -153,8 +156,10 @@ impl RequestDispatcher {
             };
             return Ok(Principal::unrestricted(address));
         };
-        if let Some(refused) = local.delayed_refusal.take() {
-            return Err(*refused);
+
+        // The request is being retried after the delay for its failed sign-in.
+        if let Some(error) = local.delayed_refusal.take() {
+            return Err(*error);
         }
         let principal =
             access::authenticate(authorizer, connection, &mut local.principal, request)?;
@@ -162,27 +167,28 @@ impl RequestDispatcher {
         Ok(principal)
     }
 
-    /// Answers a request that was not admitted. After a failed sign-in the connection may first have
-    /// to wait, and is not read meanwhile.
+    /// Responds to a request that was not admitted. After a failed sign-in the response may be
+    /// delayed, and the connection is not read in the meantime.
     #[cold]
     fn refuse(
         &self,
         connection: &Connection,
         local: &mut RemotingConnectionState,
         request: &RemotingRequestView<'_>,
-        mut refused: RequestError,
+        mut error: RequestError,
         out: &mut BytesMut,
     ) {
-        if std::mem::take(&mut refused.is_failed_sign_in) {
+        if std::mem::take(&mut error.is_failed_sign_in) {
             let throttle = &self.broker_context.sign_in_throttle;
             let delay = throttle.record_failure(tokio::time::Instant::now());
             if !delay.is_zero() {
-                local.delayed_refusal = Some(Box::new(refused));
+                local.delayed_refusal = Some(Box::new(error));
                 return connection.defer_request(delay);
             }
         }
+
         // Only producers read the additional fields.
-        refused.write_send(&self.broker_context.state, request, out);
+        error.write_send(&self.broker_context.state, request, out);
     }
 
     /// Decodes a request of the table of routes, and authorizes it unless its handler does.
@@ -204,7 +210,7 @@ impl RequestDispatcher {
 }
 
 impl RequestDispatcher {
-    /// Serves a request that does not have to wait behind a throttled send.
+    /// Serves a request that is not queued after a throttled send.
     fn serve(
         &self,
         connection: &Arc<Connection>,
@@ -215,24 +221,28 @@ impl RequestDispatcher {
         let _non_blocking = runtime::blocking::ForbidBlockingGuard::enter();
         let principal = &match self.admit(connection, local, &request) {
             Ok(principal) => principal,
-            Err(refused) => return self.refuse(connection, local, &request, refused, out),
+            Err(error) => return self.refuse(connection, local, &request, error, out),
         };
-        let (qualified, qualified_view);
+
+        // From here on, a request with a namespace is replaced by its copy with qualified names.
+        let qualified;
+        let qualified_view;
         let mut request = &request;
         if !local.skips_namespace {
-            let view = match namespace::qualify(&self.broker_context, connection, local, request) {
-                Ok(Some(own)) => {
-                    qualified = own;
-                    qualified.view().map(Some)
-                }
-                other => other.map(|_| None),
+            qualified = match namespace::qualify(&self.broker_context, connection, local, request) {
+                Ok(qualified) => qualified,
+                Err(error) => return self.refuse(connection, local, request, error, out),
             };
-            qualified_view = match view {
-                Ok(view) => view,
-                Err(refused) => return self.refuse(connection, local, request, refused, out),
-            };
-            request = qualified_view.as_ref().unwrap_or(request);
+            if let Some(qualified) = &qualified {
+                qualified_view = match qualified.view() {
+                    Ok(view) => view,
+                    Err(error) => return self.refuse(connection, local, request, error, out),
+                };
+                request = &qualified_view;
+            }
         }
+
+        // A broker that is not the master may have to forward or hold the request.
         let broker = &self.broker_context.state;
         let forwarder = &mut local.forwarder;
         if !forwarder.is_bypassed(broker) {
@@ -245,87 +255,87 @@ impl RequestDispatcher {
                 }
             }
         }
-        if matches!(
+
+        let is_commit_or_unlock = matches!(
             request.header.code,
             code::UPDATE_CONSUMER_OFFSET | code::UNLOCK_BATCH_MQ
-        ) && let Some(delay) = forwarder.hold_commit(broker)
-        {
+        );
+        if is_commit_or_unlock && let Some(delay) = forwarder.hold_commit(broker) {
             return connection.defer_request(delay);
         }
+
+        self.serve_locally(connection, principal, local, request, out);
+    }
+
+    /// Passes an admitted request to the handler of its code.
+    #[inline]
+    fn serve_locally(
+        &self,
+        connection: &Arc<Connection>,
+        principal: &Principal,
+        local: &mut RemotingConnectionState,
+        request: &RemotingRequestView<'_>,
+        out: &mut BytesMut,
+    ) {
+        let broker = &self.broker_context.state;
         match request.header.code {
             code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
-                send_message::send(
-                    &self.broker_context.state,
-                    connection,
-                    principal,
-                    local,
-                    request,
-                    out,
-                )
+                send_message::send(broker, connection, principal, local, request, out);
             }
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.is_vip_channel => {
                 let config = local.config.get_or_insert_with(|| broker.node.config());
-                let from = (connection, &local.quota_permits);
-                let served = subscription::check(broker, connection, principal, config, request)
-                    .and_then(|job| quotas::serve_pull(broker, from, principal, job, out));
-                if let Err(refused) = served {
-                    refused.write(request, out);
+                let origin = (connection, &local.quota_permits);
+                let result = subscription::check(broker, connection, principal, config, request)
+                    .and_then(|job| quotas::serve_pull(broker, origin, principal, job, out));
+                if let Err(error) = result {
+                    error.write(request, out);
                 }
             }
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => {
                 RemotingCommand::not_supported(request.header.code)
                     .reply_to(request)
-                    .encode(out)
+                    .encode(out);
             }
-            code::END_TRANSACTION => transaction::end_transaction(
-                &self.broker_context.state,
-                connection,
-                principal,
-                local,
-                request,
-                out,
-            ),
+            code::END_TRANSACTION => {
+                transaction::end_transaction(broker, connection, principal, local, request, out);
+            }
             code::POP_MESSAGE | code::POP_LITE_MESSAGE => {
-                pop::pop(
-                    &self.broker_context.state,
-                    connection,
-                    principal,
-                    local,
-                    request,
-                    out,
-                );
+                pop::pop(broker, connection, principal, local, request, out);
             }
             code::ACK_MESSAGE | code::BATCH_ACK_MESSAGE | code::CHANGE_MESSAGE_INVISIBLETIME => {
-                pop::change_leases(
-                    &self.broker_context.state,
-                    connection,
-                    principal,
-                    local,
-                    request,
-                    out,
-                );
+                pop::change_leases(broker, connection, principal, local, request, out);
             }
-            _ => match self.decode(principal, request) {
-                Ok(command) => {
-                    namespace::warn_if_ignored(&self.broker_context, connection, request);
-                    dispatch(
-                        &self.broker_context,
-                        connection,
-                        principal,
-                        request,
-                        command,
-                        out,
-                    );
-                    match request.header.code {
-                        code::HEART_BEAT => local.forwarder.renew(broker, connection),
-                        code::UNREGISTER_CLIENT => {
-                            local.forwarder.unregister(broker, principal, request);
-                        }
-                        _ => {}
-                    }
-                }
-                Err(refused) => refused.write_send(&self.broker_context.state, request, out),
-            },
+            _ => self.serve_from_table(connection, principal, local, request, out),
+        }
+    }
+
+    /// Decodes, authorizes and serves a request through the table in `routes.rs`.
+    #[inline]
+    fn serve_from_table(
+        &self,
+        connection: &Arc<Connection>,
+        principal: &Principal,
+        local: &mut RemotingConnectionState,
+        request: &RemotingRequestView<'_>,
+        out: &mut BytesMut,
+    ) {
+        let context = &self.broker_context;
+        let broker = &context.state;
+        let command = match self.decode(principal, request) {
+            Ok(command) => command,
+            Err(error) => return error.write_send(broker, request, out),
+        };
+
+        namespace::warn_if_ignored(context, connection, request);
+        dispatch(context, connection, principal, request, command, out);
+
+        // If this client's requests are forwarded, the master must also learn of its registration.
+        match request.header.code {
+            code::HEART_BEAT => local.forwarder.renew(broker, connection),
+            code::UNREGISTER_CLIENT => {
+                local.forwarder.unregister(broker, principal, request);
+            }
+            _ => {}
         }
     }
 }
@@ -383,21 +393,22 @@ impl RemotingService for RequestDispatcher {
     }
 }
 
-/// Least number of bytes that a request counts while it is being served, even if its frame is
-/// shorter.
+/// The minimum number of bytes that is reserved for a request while it is served, even if its frame
+/// is shorter.
 const MIN_REQUEST_WEIGHT: usize = 2 * 1024;
-/// What an ext field takes in a decoded request besides its name and its value.
+/// The memory that an ext field takes in a decoded request, in addition to its name and value.
 const EXT_FIELD_BYTES: usize = 128;
-/// Pause of a connection while there is no room for its next request.
+/// How long a connection pauses when there is no memory for its next request.
 const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(5);
 
-fn is_send(request: i32) -> bool {
+fn is_send(request_code: i32) -> bool {
     matches!(
-        request,
+        request_code,
         code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE
     )
 }
 
+/// Serves a decoded request in the way that its row in the table of routes specifies.
 fn dispatch(
     context: &Arc<BrokerContext>,
     connection: &Arc<Connection>,
@@ -409,31 +420,33 @@ fn dispatch(
     let broker = &context.state;
     broker.node.metrics.requests.count(request.header.code);
     let Some(route) = RequestDispatchEntry::of(request.header.code) else {
-        let unknown = RemotingCommand::not_supported(request.header.code).reply_to(request);
-        return respond_inline(&unknown, out);
+        let unsupported = RemotingCommand::not_supported(request.header.code).reply_to(request);
+        return respond_inline(&unsupported, out);
     };
-    if let Err(refused) = route.check(broker) {
-        return refused.write(request, out);
+    if let Err(error) = route.check(broker) {
+        return error.write(request, out);
     }
-    let level = route.waits_for_durable_metadata.then(|| {
+
+    let ack_level = route.waits_for_durable_metadata.then(|| {
         if route.master_only {
             MetadataAckLevel::Durable(broker.log_end())
         } else {
-            // A heartbeat must not wait for a slave, and the next one creates again what was lost.
+            // A heartbeat must not wait for a slave, and the next heartbeat recreates lost data.
             MetadataAckLevel::Appended
         }
     });
+
     let translate = namespace::response_translator(request);
     match route.handler {
         RequestCodeHandler::Inline(serve) => {
             let response = translate(serve(broker, &command));
             let reply = reply_to(request, within_budget(&broker.node.memory, route, response));
-            respond_after_metadata(broker, connection, request, reply, level, out);
+            respond_after_metadata(broker, connection, request, reply, ack_level, out);
         }
         RequestCodeHandler::Client(serve) => {
             let response = translate(serve(broker, connection, principal, &command));
             let reply = reply_to(request, response);
-            respond_after_metadata(broker, connection, request, reply, level, out);
+            respond_after_metadata(broker, connection, request, reply, ack_level, out);
         }
         RequestCodeHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
@@ -463,24 +476,26 @@ fn dispatch(
                 translate(serve(&context, r))
             });
         }
-        RequestCodeHandler::Relay(ask) => {
-            let Some(in_flight) = reserve_memory(&broker.node.memory, route, request, &command)
+        RequestCodeHandler::Relay(handle) => {
+            let Some(reservation) = reserve_memory(&broker.node.memory, route, request, &command)
             else {
                 return busy().write(request, out);
             };
+
             let state = Arc::clone(broker);
-            let asking = Arc::clone(connection);
+            let client_connection = Arc::clone(connection);
             let principal = match command.code {
                 code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => {
                     access::signer(broker, connection, principal, request)
                 }
                 _ => principal.clone(),
             };
-            let target = request.reply_key();
+            let correlation = request.reply_key();
+
             runtime::task::spawn(async move {
-                let _in_flight = in_flight;
-                let answer = translate(ask(state, principal, command).await);
-                asking.send(&reply_to(&target, answer));
+                let _reservation = reservation;
+                let result = translate(handle(state, principal, command).await);
+                client_connection.send(&reply_to(&correlation, result));
             });
         }
     }
@@ -502,8 +517,8 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     }
 }
 
-/// Sends a successful response only when its changes have reached `level`, and the name servers
-/// know them. All other responses are sent at once.
+/// Sends a response. If `level` is set, a successful response waits until its metadata changes have
+/// reached that level and the name servers know them. All other responses are sent immediately.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -512,19 +527,23 @@ fn respond_after_metadata(
     level: Option<MetadataAckLevel>,
     out: &mut BytesMut,
 ) {
-    let Some(level) = level.filter(|_| reply.code == response_code::SUCCESS) else {
-        return respond_inline(&reply, out);
+    let level = match level {
+        Some(level) if reply.code == response_code::SUCCESS => level,
+        _ => return respond_inline(&reply, out),
     };
     let must_be_durable = matches!(level, MetadataAckLevel::Durable(_));
     if !must_be_durable && broker.is_metadata_published() {
         return respond_inline(&reply, out);
     }
-    let target = request.reply_key();
+
+    let correlation = request.reply_key();
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         match broker.publish_metadata(level).await {
-            Err(error) if must_be_durable => connection.send(&reply_to(&target, Err(error.into()))),
+            Err(error) if must_be_durable => {
+                connection.send(&reply_to(&correlation, Err(error.into())))
+            }
             _ => connection.send(&reply),
         };
     });
@@ -540,35 +559,38 @@ fn serve_blocking(
     out: &mut BytesMut,
     serve: impl FnOnce(&RemotingCommand) -> RequestHandlerResult + Send + 'static,
 ) {
-    let Some(in_flight) = reserve_memory(&broker.node.memory, route, request, &command) else {
+    let Some(reservation) = reserve_memory(&broker.node.memory, route, request, &command) else {
         return busy().write(request, out);
     };
-    let asking = Arc::clone(connection);
+
+    let client_connection = Arc::clone(connection);
     let memory = broker.node.memory.clone();
     let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
-    let taken = broker.pools.admin_requests.run(move || {
-        let _in_flight = in_flight;
+    let is_accepted = broker.pools.admin_requests.run(move || {
+        let _reservation = reservation;
         let response = within_budget(&memory, route, serve(&command));
         let reply = reply_to(&command, response);
         if refusal_policy.sends(&reply) {
-            asking.send(&reply);
+            client_connection.send(&reply);
         }
     });
-    if !taken {
+
+    if !is_accepted {
         busy().write(request, out);
     }
 }
 
 /// Reserves memory for a request that is not served on its connection's task. Returns `None` if
-/// there is no room. It may wait for long, so it takes only the spare half of a pool.
+/// there is no room. Such a request may wait for a long time, so it takes only the spare half of a
+/// pool.
 fn reserve_memory(
     memory: &MemoryBudget,
     route: &RequestDispatchEntry,
     request: &RemotingRequestView<'_>,
     command: &RemotingCommand,
 ) -> Option<MemoryReservation> {
-    let fields = EXT_FIELD_BYTES * command.ext_fields.len();
-    let weight = (request.frame_len + fields).max(MIN_REQUEST_WEIGHT);
+    let ext_field_bytes = EXT_FIELD_BYTES * command.ext_fields.len();
+    let weight = (request.frame_len + ext_field_bytes).max(MIN_REQUEST_WEIGHT);
     memory.requests.try_reserve_spare(weight).or_else(|| {
         if route.may_use_reserve() {
             memory.request_overflow.try_reserve(weight)
@@ -578,8 +600,8 @@ fn reserve_memory(
     })
 }
 
-/// Replaces a large response for which there is no room. Only requests that change nothing have
-/// such responses, so the client can ask again.
+/// Replaces a large response with a "busy" error if there is no memory for it. Only read-only
+/// requests have large responses, so the client can safely retry.
 fn within_budget(
     memory: &MemoryBudget,
     route: &RequestDispatchEntry,
@@ -587,7 +609,7 @@ fn within_budget(
 ) -> RequestHandlerResult {
     let response = response?;
     let bytes = response.body.len();
-    // The connection counts the response when it gets it.
+    // The reservation is only a probe. The connection accounts for the response when it sends it.
     let has_room = || memory.responses.try_reserve(bytes).is_some();
     if bytes <= LARGE_BYTES || route.may_use_reserve() || has_room() {
         Ok(response)

@@ -1,6 +1,6 @@
-//! Serves remoting clients with a namespace under qualified names. A request is translated between
-//! its authentication, which needs the signed bytes, and everything else. The rules are in
-//! [`protocol::namespace`].
+//! Serves remoting clients that have a namespace, by qualifying the names in their requests. A
+//! request is translated right after its authentication, which needs the bytes as they were signed.
+//! The rules are in [`protocol::namespace`].
 
 use bytes::{Bytes, BytesMut};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
@@ -14,7 +14,8 @@ use super::RemotingConnectionState;
 use super::handler::{RequestError, RequestHandlerResult, invalid};
 use crate::context::BrokerContext;
 
-/// The header grows when it is translated, and its length must still fit into 24 bits.
+/// The size limit for the header of a request with a namespace. The header grows when it is
+/// translated, and its length must still fit into 24 bits.
 const MAX_HEADER_BYTES: usize = 1 << 20;
 
 /// Owns the parts of a request that were rewritten.
@@ -30,14 +31,14 @@ impl QualifiedRequest<'_> {
         let header = split_frame(&self.head[4..])
             .and_then(|(format, header, _)| RemotingHeaderView::parse(format, header))
             .map_err(|error| RequestError::system_error(error.to_string()))?;
-        let sent = &self.origin.as_sent;
-        let body = self.body.as_deref().unwrap_or(sent.body);
+        let original = &self.origin.as_sent;
+        let body = self.body.as_deref().unwrap_or(original.body);
         Ok(RemotingRequestView {
             header,
             body,
             frame_len: self.head.len() + body.len(),
             namespaced: Some(&self.origin),
-            ..*sent
+            ..*original
         })
     }
 }
@@ -47,13 +48,16 @@ pub(super) fn of_request(
     context: &BrokerContext,
     request: &RemotingRequestView<'_>,
 ) -> Result<Option<Namespace>, RequestError> {
-    let name = request.header.ext_get(NAMESPACE_FIELD);
-    let name = name.filter(|name| context.separates_namespaces() && !name.is_empty());
-    let namespace = name.map(|name| Namespace::new(&name)).transpose();
-    namespace.map_err(|error| invalid(error.to_string()))
+    match request.header.ext_get(NAMESPACE_FIELD) {
+        Some(name) if context.separates_namespaces() && !name.is_empty() => Namespace::new(&name)
+            .map(Some)
+            .map_err(|error| invalid(error.to_string())),
+        _ => Ok(None),
+    }
 }
 
-/// Returns `None` if the request is served as it is.
+/// Rewrites a request to use the qualified names of its namespace. Returns `None` if the request is
+/// served unchanged.
 #[cold]
 pub(super) fn qualify<'a>(
     context: &BrokerContext,
@@ -63,6 +67,7 @@ pub(super) fn qualify<'a>(
 ) -> Result<Option<Box<QualifiedRequest<'a>>>, RequestError> {
     local.skips_namespace = !context.separates_namespaces();
     warn_if_ignored(context, connection, request);
+
     let Some(namespace) = of_request(context, request)? else {
         return Ok(None);
     };
@@ -71,6 +76,7 @@ pub(super) fn qualify<'a>(
             "the header of a request with a namespace may have {MAX_HEADER_BYTES} bytes"
         )));
     }
+
     let mut command =
         RemotingCommand::from_view(&request.header, request.serialize_type, Bytes::new());
     let retry_topic = existing_retry_topic(context, &namespace, &command);
@@ -80,6 +86,7 @@ pub(super) fn qualify<'a>(
     if let Some(topic) = retry_topic {
         command = command.with_ext("topic", topic);
     }
+
     connection.set_namespace(&namespace);
     Ok(Some(Box::new(QualifiedRequest {
         origin: NamespacedRequest {
@@ -91,27 +98,30 @@ pub(super) fn qualify<'a>(
     })))
 }
 
-/// If a request names no group, only the table of topics tells what `%RETRY%a_b` stands for.
+/// Returns the qualified name of the retry topic in a request that names no group. Without the
+/// group, a name such as `%RETRY%a_b` is ambiguous, so it is resolved against the existing topics.
 fn existing_retry_topic(
     context: &BrokerContext,
     namespace: &Namespace,
     request: &RemotingCommand,
 ) -> Option<String> {
     let topic = request.ext("topic")?;
-    let is_named = |field| request.ext(field).is_some();
-    if !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
-        || ["consumerGroup", "producerGroup", "group"]
+    let names_group = || {
+        ["consumerGroup", "producerGroup", "group"]
             .into_iter()
-            .any(is_named)
-    {
+            .any(|field| request.ext(field).is_some())
+    };
+    if !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) || names_group() {
         return None;
     }
+
     let topics = &context.state.metadata.topics;
     namespace
         .topic_candidates(topic)
         .find(|candidate| topics.get(candidate).is_some())
 }
 
+/// Reports a request that has a namespace although this broker does not separate namespaces.
 pub(super) fn warn_if_ignored(
     context: &BrokerContext,
     connection: &Connection,
@@ -125,7 +135,7 @@ pub(super) fn warn_if_ignored(
     }
 }
 
-/// Makes the function that gives the response to this request the client's names.
+/// Returns a function that strips the namespace from the names in the response to `request`.
 pub(super) fn response_translator(
     request: &RemotingRequestView<'_>,
 ) -> impl FnOnce(RequestHandlerResult) -> RequestHandlerResult + Send + use<> {

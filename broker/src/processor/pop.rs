@@ -50,17 +50,19 @@ use crate::pop::{
 
 /// Value of `initMode` for a group that begins at the last message.
 const FROM_LAST: i32 = 1;
-/// Longest wait that a pop may ask for. Clients ask for 15 to 20 s.
+/// The longest long-poll time of a pop. Clients ask for 15 to 20 s.
 const MAX_POLL: Duration = Duration::from_secs(120);
-/// A request that was on its way for this much longer than its consumer waits is not served.
+/// A pop is rejected if it arrives more than this many milliseconds after its consumer's poll time
+/// has expired.
 const TOO_LATE_MS: i64 = 500;
-/// Highest distance from the first message in a batch of acknowledgements.
+/// The maximum number of bits that are read from a batch acknowledgement's bit set. Each bit stands
+/// for one offset, counted from the first message.
 const MAX_BITS: usize = 1 << 16;
-/// Limit of the memory for the messages that one batch names: enough for about 100,000.
+/// The memory limit for the messages that one BATCH_ACK_MESSAGE names: enough for about 100,000.
 const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 
-/// Serves POP_MESSAGE and POP_LITE_MESSAGE. If there is no message in memory, a task of its own
-/// waits or reads from disk.
+/// Serves POP_MESSAGE and POP_LITE_MESSAGE. If no message is in memory, a separate task waits for
+/// one or reads from disk.
 pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -74,38 +76,42 @@ pub(super) fn pop(
     if has_waiting_responses && broker.node.memory.responses.is_exhausted() {
         return connection.defer_request(BACKPRESSURE_PAUSE);
     }
+
     let config = local.config.get_or_insert_with(|| broker.node.config());
-    let checked = read_header(request).and_then(|(header, lite_client)| {
-        let from = (connection.id(), &local.quota_permits);
-        check(
+    let validated = read_header(request).and_then(|(header, lite_client)| {
+        let origin = (connection.id(), &local.quota_permits);
+        validate_pop(
             broker,
             config,
             principal,
             &header,
             lite_client.as_deref(),
-            from,
+            origin,
         )
     });
-    let (job, poll) = match checked {
-        Ok(checked) => checked,
-        Err(refused) => return refused.write(request, out),
+    let (job, poll_time) = match validated {
+        Ok(validated) => validated,
+        Err(error) => return error.write(request, out),
     };
-    let asked = DeferredResponseContext::of(request);
+
+    let reply_context = DeferredResponseContext::of(request);
     match pop::attempt(broker, &job) {
         PopAttemptOutcome::Popped(popped) => {
-            let target = popped.durability;
+            let durability = popped.durability;
             let payload = SendAckPayload::Frame(Box::new(pop_response(
                 broker,
                 &job,
                 *popped,
                 request.namespace(),
-                &asked.correlation,
+                &reply_context.correlation,
             )));
             local.needs_commit_log_write = true;
-            local.pending_acks.push(asked.pending(payload, target));
+            local
+                .pending_acks
+                .push(reply_context.pending(payload, durability));
         }
-        PopAttemptOutcome::Refused(refused) => refused.write(request, out),
-        PopAttemptOutcome::Nothing if poll.is_zero() && broker.pop_leases.is_loaded() => {
+        PopAttemptOutcome::Refused(error) => error.write(request, out),
+        PopAttemptOutcome::Nothing if poll_time.is_zero() && broker.pop_leases.is_loaded() => {
             empty_response(&job, response_code::POLLING_TIMEOUT)
                 .reply_to(request)
                 .encode(out);
@@ -116,53 +122,64 @@ pub(super) fn pop(
         | PopAttemptOutcome::Memory(_) => {
             let broker = Arc::clone(broker);
             let connection = Arc::clone(connection);
-            let deadline = asked.received_at + poll;
+            let deadline = reply_context.received_at + poll_time;
             let namespace = request.namespace().cloned();
             runtime::task::spawn(async move {
                 let job = Arc::new(job);
                 let namespace = namespace.as_ref();
-                wait(&broker, &connection, job, namespace, &asked, deadline).await;
+                wait_and_respond(
+                    &broker,
+                    &connection,
+                    job,
+                    namespace,
+                    &reply_context,
+                    deadline,
+                )
+                .await;
             });
         }
     }
 }
 
-async fn wait(
+/// Completes a pop that has to wait for messages or read from disk, and sends its response.
+async fn wait_and_respond(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: Arc<ValidatedPopRequest>,
     namespace: Option<&Namespace>,
-    asked: &DeferredResponseContext,
+    reply_context: &DeferredResponseContext,
     deadline: Instant,
 ) {
-    let popped = pop::pop(broker, &job, deadline, || connection.is_open()).await;
-    let code = match popped {
+    let result = pop::pop(broker, &job, deadline, || connection.is_open()).await;
+    let code = match result {
         Ok(popped) if !connection.is_open() => {
             return pop::release_undelivered(broker, &job, &popped);
         }
         Ok(popped) => {
-            let target = popped.durability;
+            let durability = popped.durability;
             let payload = SendAckPayload::Frame(Box::new(pop_response(
                 broker,
                 &job,
                 popped,
                 namespace,
-                &asked.correlation,
+                &reply_context.correlation,
             )));
-            let pending = asked.pending(payload, target);
+            let pending = reply_context.pending(payload, durability);
             return deferred::respond(broker, connection, pending);
         }
-        Err(EmptyPopReason::Refused(refused)) => {
-            connection.send(&RemotingCommand::from(refused).reply_to(&asked.correlation));
+        Err(EmptyPopReason::Refused(error)) => {
+            connection.send(&RemotingCommand::from(error).reply_to(&reply_context.correlation));
             return;
         }
         Err(EmptyPopReason::Nothing) => response_code::POLLING_TIMEOUT,
         Err(EmptyPopReason::TooMany) => response_code::POLLING_FULL,
     };
-    connection.send(&empty_response(&job, code).reply_to(&asked.correlation));
+
+    connection.send(&empty_response(&job, code).reply_to(&reply_context.correlation));
 }
 
-/// The header of a pop. One from lite topics is an ordered pop that also names its client.
+/// Decodes the header of a pop. POP_LITE_MESSAGE is converted to an ordered pop, and its client id
+/// is returned too.
 fn read_header(
     request: &RemotingRequestView<'_>,
 ) -> Result<(PopMessageRequestHeader, Option<String>), RequestError> {
@@ -185,21 +202,24 @@ fn read_header(
     Ok((header, Some(lite.client_id)))
 }
 
-/// Authorizes and checks a pop. Returns it with the time for which it may wait.
-fn check(
+/// Authorizes and validates a pop. Returns the validated request and its long-poll time.
+fn validate_pop(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
     principal: &Principal,
     header: &PopMessageRequestHeader,
     lite_client_id: Option<&str>,
-    (connection_id, quota_slots): (u64, &ConnectionQuotaPermits),
+    (connection_id, quota_permits): (u64, &ConnectionQuotaPermits),
 ) -> Result<(ValidatedPopRequest, Duration), RequestError> {
     let group = &header.consumer_group;
     let topic = &header.topic;
-    let code = lite_client_id.map_or(request_code::POP_MESSAGE, |_| {
+    let code = if lite_client_id.is_some() {
         request_code::POP_LITE_MESSAGE
-    });
+    } else {
+        request_code::POP_MESSAGE
+    };
     let request = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
+
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
@@ -212,7 +232,7 @@ fn check(
             ),
         ));
     }
-    if usize::try_from(header.max_msg_nums).is_ok_and(|most| most > MAX_BATCH) {
+    if usize::try_from(header.max_msg_nums).is_ok_and(|count| count > MAX_BATCH) {
         return Err(RequestError::new(
             response_code::INVALID_PARAMETER,
             format!(
@@ -221,7 +241,8 @@ fn check(
             ),
         ));
     }
-    let order = header.order.unwrap_or(false);
+
+    let is_ordered = header.order.unwrap_or(false);
     let options = PopOptions {
         queue_id: header.queue_id,
         max_count: header.max_msg_nums,
@@ -231,17 +252,19 @@ fn check(
             header.exp.as_deref().unwrap_or_default(),
         ),
         new_group_starts_from_last: header.init_mode == FROM_LAST,
-        order_attempt_id: order.then(|| header.attempt_id.as_deref().unwrap_or_default().into()),
+        order_attempt_id: is_ordered
+            .then(|| header.attempt_id.as_deref().unwrap_or_default().into()),
         connection_id,
         lite_client_id,
-        quota_permits: quota_slots,
+        quota_permits,
     };
     let job = pop_request::validate(broker, config, &request, options)?;
-    let poll = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
-    Ok((job, poll.min(MAX_POLL)))
+
+    let poll_time = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
+    Ok((job, poll_time.min(MAX_POLL)))
 }
 
-/// A response without messages. Java's consumer needs the fields.
+/// Builds a response without messages. It still has the header fields, which Java's consumer needs.
 fn empty_response(job: &ValidatedPopRequest, code: i32) -> RemotingCommand {
     let header = PopMessageResponseHeader {
         invisible_time: job.invisible_ms,
@@ -251,8 +274,8 @@ fn empty_response(job: &ValidatedPopRequest, code: i32) -> RemotingCommand {
     RemotingCommand::error(code, "NO_MESSAGE_IN_QUEUE").with_header(&header)
 }
 
-/// Appends an entry of a list in the header; the entries are separated by semicolons.
-fn push(list: &mut String, queue: PopTopicKindAndQueueId, value: std::fmt::Arguments<'_>) {
+/// Appends a queue's entry to a semicolon-separated list in the response header.
+fn push_entry(list: &mut String, queue: PopTopicKindAndQueueId, value: std::fmt::Arguments<'_>) {
     if !list.is_empty() {
         list.push(';');
     }
@@ -260,7 +283,7 @@ fn push(list: &mut String, queue: PopTopicKindAndQueueId, value: std::fmt::Argum
     let _ = write!(list, "{} {id} {value}", topic_kind as u8);
 }
 
-/// The frame with the messages.
+/// Encodes the response frame that carries the popped messages.
 fn pop_response(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
@@ -268,48 +291,19 @@ fn pop_response(
     namespace: Option<&Namespace>,
     reply: &OwnedRequestCorrelationFields,
 ) -> Bytes {
-    let mut starts = String::new();
-    let mut offsets = String::new();
-    let mut counts = String::new();
-    for part in &popped.batches {
-        if job.lite_client.is_some() {
-            push_lite_repeats(&mut counts, part);
-            continue;
-        }
-        push(
-            &mut starts,
-            part.queue,
-            format_args!("{}", part.batch.start_offset),
-        );
-        let mut list = String::new();
-        for offset in &part.offsets {
-            let comma = if list.is_empty() { "" } else { "," };
-            let _ = write!(list, "{comma}{offset}");
-        }
-        push(&mut offsets, part.queue, format_args!("{list}"));
-        if job.order_attempt_id.is_some() {
-            push_repeats(&mut counts, part);
-        }
-    }
-    let header = PopMessageResponseHeader {
-        pop_time: popped.pop_time,
-        invisible_time: job.invisible_ms,
-        revive_qid: revive_queue_id(job),
-        rest_num: popped.rest_num,
-        start_offset_info: job.lite_client.is_none().then_some(starts),
-        msg_offset_info: job.lite_client.is_none().then_some(offsets),
-        order_count_info: Some(counts).filter(|counts| !counts.is_empty()),
-    };
+    let header = pop_response_header(job, &popped);
+
     let is_retry = |part: &PoppedQueueBatch| part.queue.topic_kind != PopSourceTopicKind::Topic;
-    let body: Bytes = if popped.batches.iter().any(is_retry) {
+    let record_bytes: Bytes = if popped.batches.iter().any(is_retry) {
         under_original_topic(broker, job, &popped).into()
     } else {
         popped.records.freeze()
     };
     let body = match namespace {
-        Some(namespace) => namespace.strip_records(&body).into(),
-        None => body,
+        Some(namespace) => namespace.strip_records(&record_bytes).into(),
+        None => record_bytes,
     };
+
     let frame = RemotingCommand::response(response_code::SUCCESS)
         .with_remark("FOUND")
         .with_header(&header)
@@ -320,31 +314,86 @@ fn pop_response(
     popped.memory.unwrap_or_else(charge).attach(frame)
 }
 
-/// How many times each message was handed out before. The consumer looks for an entry of the
-/// message, and then for one of the queue. Early 5.0 clients apply the second to all messages, so
-/// it is the smallest count (upstream `ConsumerOrderInfoManager.update`).
-fn push_repeats(counts: &mut String, part: &PoppedQueueBatch) {
-    let fewest = part.reconsume_times.iter().min().copied().unwrap_or(0);
-    push(counts, part.queue, format_args!("{fewest}"));
-    let source = part.queue.topic_kind as u8;
-    for (offset, repeats) in part.offsets.iter().zip(&part.reconsume_times) {
-        let _ = write!(counts, ";{source} qo{}%{offset} {repeats}", part.queue.id);
+/// Builds the response header, which lists the offsets and delivery counts of each batch.
+#[inline]
+fn pop_response_header(job: &ValidatedPopRequest, popped: &PopResult) -> PopMessageResponseHeader {
+    let is_lite = job.lite_client.is_some();
+    let mut start_offsets = String::new();
+    let mut message_offsets = String::new();
+    let mut counts = String::new();
+
+    for part in &popped.batches {
+        if is_lite {
+            push_lite_reconsume_times(&mut counts, part);
+            continue;
+        }
+
+        push_entry(
+            &mut start_offsets,
+            part.queue,
+            format_args!("{}", part.batch.start_offset),
+        );
+
+        let mut offset_list = String::new();
+        for offset in &part.offsets {
+            let comma = if offset_list.is_empty() { "" } else { "," };
+            let _ = write!(offset_list, "{comma}{offset}");
+        }
+        push_entry(
+            &mut message_offsets,
+            part.queue,
+            format_args!("{offset_list}"),
+        );
+
+        if job.order_attempt_id.is_some() {
+            push_reconsume_times(&mut counts, part);
+        }
+    }
+
+    PopMessageResponseHeader {
+        pop_time: popped.pop_time,
+        invisible_time: job.invisible_ms,
+        revive_qid: revive_queue_id(job),
+        rest_num: popped.rest_num,
+        start_offset_info: (!is_lite).then_some(start_offsets),
+        msg_offset_info: (!is_lite).then_some(message_offsets),
+        order_count_info: (!counts.is_empty()).then_some(counts),
     }
 }
 
-/// The same for a lite topic: exactly one entry for each message.
-fn push_lite_repeats(counts: &mut String, part: &PoppedQueueBatch) {
-    for (at, offset) in part.offsets.iter().enumerate() {
+/// Appends how many times each message of an ordered batch was delivered before.
+///
+/// The consumer looks for the message's entry first, and then for the queue's. Early 5.0 clients
+/// apply the queue's entry to all messages, so it has the smallest count (upstream
+/// `ConsumerOrderInfoManager.update`).
+fn push_reconsume_times(counts: &mut String, part: &PoppedQueueBatch) {
+    let min_count = part.reconsume_times.iter().min().copied().unwrap_or(0);
+    push_entry(counts, part.queue, format_args!("{min_count}"));
+    let topic_kind = part.queue.topic_kind as u8;
+    for (offset, repeats) in part.offsets.iter().zip(&part.reconsume_times) {
+        let _ = write!(
+            counts,
+            ";{topic_kind} qo{}%{offset} {repeats}",
+            part.queue.id
+        );
+    }
+}
+
+/// Appends how many times each message of a lite topic was delivered before. There is exactly one
+/// entry for each message.
+fn push_lite_reconsume_times(counts: &mut String, part: &PoppedQueueBatch) {
+    for (index, offset) in part.offsets.iter().enumerate() {
         let separator = if counts.is_empty() { "" } else { ";" };
-        let _ = match part.reconsume_times.get(at) {
+        let _ = match part.reconsume_times.get(index) {
             Some(repeats @ 1..) => write!(counts, "{separator}0 qo0%{offset} {repeats}"),
             _ => write!(counts, "{separator}0"),
         };
     }
 }
 
-/// A consumer does not know the retry topics of pops. It gets their messages with the original
-/// topic and a complete handle.
+/// Returns the popped records, with those from retry topics rewritten. Consumers do not know the
+/// retry topics of pops, so they get these messages with the original topic and a complete receipt
+/// handle.
 fn under_original_topic(
     broker: &BrokerState,
     job: &ValidatedPopRequest,
@@ -357,46 +406,48 @@ fn under_original_topic(
             body.extend_from_slice(bytes);
             continue;
         }
+
         let mut rest = bytes;
         for record in records(bytes).map_while(Result::ok) {
-            let (own, others) = rest.split_at(record.size);
-            rest = others;
+            let (original_bytes, following_bytes) = rest.split_at(record.size);
+            rest = following_bytes;
+
             let handle = handle(broker, job, part, record.queue_offset);
             let mut properties = record.properties.to_vec();
-            let text = handle.to_string();
-            set_property(&mut properties, property::POP_CK, text.as_bytes());
+            let handle_text = handle.to_string();
+            set_property(&mut properties, property::POP_CK, handle_text.as_bytes());
             let renamed = MessageRecord {
                 topic: job.topic.name().as_bytes(),
                 properties: &properties,
                 ..MessageRecord::from(&record)
             };
+
             let encoded = renamed.encode(&mut body);
             if let Err(error) = encoded {
-                // The consumer gets it without the handle, and again when its lease has ended.
+                // The consumer gets the message without a handle. It is redelivered when its lease
+                // expires.
                 tracing::warn!(%error, "a retried message has no room for its handle");
-                body.extend_from_slice(own);
+                body.extend_from_slice(original_bytes);
             }
         }
     }
     body
 }
 
-/// An authorized group and topic whose leases are changed, and the lite topic that has them.
-type AuthorizedPopGroupAndTopic = (
+/// The authorized group and topic whose leases a request changes, and the lite topic if the leases
+/// belong to one.
+type LeaseOwner = (
     Authorized<ConsumeAuthorizationRequest<'static>>,
     Option<String>,
 );
 
 /// A request that changes leases.
-enum AckOrChangeInvisibleRequest {
-    Acknowledge(Vec<(AuthorizedPopGroupAndTopic, Vec<PoppedMessageId>)>),
-    /// With the new invisible time, and the revive queue of the handle.
-    Extend(
-        AuthorizedPopGroupAndTopic,
-        PoppedMessageId,
-        InvisibleTimeChange,
-        i32,
-    ),
+enum LeaseRequest {
+    /// Acknowledges messages, which are grouped by their owner.
+    Acknowledge(Vec<(LeaseOwner, Vec<PoppedMessageId>)>),
+    /// Changes a message's invisible time. The last field is the revive queue id of its receipt
+    /// handle.
+    Extend(LeaseOwner, PoppedMessageId, InvisibleTimeChange, i32),
 }
 
 /// Changes of leases that were not stored yet, and the responses that wait for that.
@@ -417,45 +468,56 @@ pub(super) fn change_leases(
     out: &mut BytesMut,
 ) {
     let code = request.header.code;
-    let work = match read_work(broker, principal, request) {
-        Ok(work) => work,
-        Err(refused) => {
-            return super::respond_inline(&lease_refusal(code, refused).reply_to(request), out);
+    let lease_request = match read_lease_request(broker, principal, request) {
+        Ok(lease_request) => lease_request,
+        Err(error) => {
+            return super::respond_inline(&lease_refusal(code, error).reply_to(request), out);
         }
     };
-    let asked = DeferredResponseContext::of(request);
+
+    let reply_context = DeferredResponseContext::of(request);
     if broker.pop_leases.is_loaded() {
-        let payload = work.execute(broker, &asked.correlation, &mut local.lease_changes.writer);
-        local.lease_changes.responses.push((asked, payload));
+        let payload = lease_request.execute(
+            broker,
+            &reply_context.correlation,
+            &mut local.lease_changes.writer,
+        );
+        local.lease_changes.responses.push((reply_context, payload));
         local.needs_commit_log_write = true;
         local.has_deferred_responses = true;
         return;
     }
-    // Right after a start or a change of the master.
-    let weight = (request.frame_len + work.heap_bytes()).max(MIN_REQUEST_WEIGHT);
+
+    // The leases are still being loaded after a start or a master change, so a separate task waits
+    // for them.
+    let weight = (request.frame_len + lease_request.heap_bytes()).max(MIN_REQUEST_WEIGHT);
     let Some(memory) = broker.node.memory.requests.try_reserve_spare(weight) else {
         return connection.defer_request(BACKPRESSURE_PAUSE);
     };
+
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
         let _memory = memory;
         leases::loaded(&broker).await;
-        let mut changed = PendingPopLeaseChanges::default();
-        let payload = work.execute(&broker, &asked.correlation, &mut changed.writer);
-        changed.responses.push((asked, payload));
+
+        let mut changes = PendingPopLeaseChanges::default();
+        let payload =
+            lease_request.execute(&broker, &reply_context.correlation, &mut changes.writer);
+        changes.responses.push((reply_context, payload));
+
         let mut out = BytesMut::new();
-        let mut pending = Vec::new();
-        finish(&broker, &mut changed, &mut pending, &mut out);
+        let mut pending_acks = Vec::new();
+        finish(&broker, &mut changes, &mut pending_acks, &mut out);
         connection.send_encoded(&out);
-        for pending in pending {
+        for pending in pending_acks {
             deferred::respond(&broker, &connection, pending);
         }
     });
 }
 
-fn lease_refusal(code: i32, refused: RequestError) -> RemotingCommand {
-    let response = RemotingCommand::from(refused);
+fn lease_refusal(code: i32, error: RequestError) -> RemotingCommand {
+    let response = RemotingCommand::from(error);
     match code {
         // Java's client reads the fields before it looks at the code.
         request_code::CHANGE_MESSAGE_INVISIBLETIME => {
@@ -465,24 +527,26 @@ fn lease_refusal(code: i32, refused: RequestError) -> RemotingCommand {
     }
 }
 
-/// Stores the changes of a socket read in one record.
+/// Stores the lease changes of one socket read in a single record. Their responses are added to
+/// `pending_acks`, or written to `out` as errors if that fails.
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
-    changed: &mut PendingPopLeaseChanges,
-    pending: &mut Vec<PendingSendAck>,
+    changes: &mut PendingPopLeaseChanges,
+    pending_acks: &mut Vec<PendingSendAck>,
     out: &mut BytesMut,
 ) {
-    if changed.responses.is_empty() {
+    if changes.responses.is_empty() {
         return;
     }
-    let stored = leases::store_for_response(broker, &mut changed.writer);
-    for (asked, payload) in changed.responses.drain(..) {
-        match &stored {
-            Ok(_) if asked.correlation.oneway => {}
-            Ok(target) => pending.push(asked.pending(payload, *target)),
-            Err(refused) => {
-                let refused = RemotingCommand::from(refused.clone());
-                super::respond_inline(&refused.reply_to(&asked.correlation), out);
+
+    let store_result = leases::store_for_response(broker, &mut changes.writer);
+    for (reply_context, payload) in changes.responses.drain(..) {
+        match &store_result {
+            Ok(_) if reply_context.correlation.oneway => {}
+            Ok(durability) => pending_acks.push(reply_context.pending(payload, *durability)),
+            Err(error) => {
+                let response = RemotingCommand::from(error.clone());
+                super::respond_inline(&response.reply_to(&reply_context.correlation), out);
             }
         }
     }
@@ -495,138 +559,197 @@ pub(super) fn authorize_lease_change(
     principal: &Principal,
     request: &RemotingRequestView<'_>,
 ) -> Result<(), RequestError> {
-    match read_work(broker, principal, request) {
+    match read_lease_request(broker, principal, request) {
         Err(refused) if !refused.is_not_master => Err(refused),
         _ => Ok(()),
     }
 }
 
-/// Decodes, authorizes and checks a request.
-fn read_work(
+/// Decodes, authorizes and validates a request that changes leases.
+fn read_lease_request(
     broker: &BrokerState,
     principal: &Principal,
     request: &RemotingRequestView<'_>,
-) -> Result<AckOrChangeInvisibleRequest, RequestError> {
+) -> Result<LeaseRequest, RequestError> {
     let code = request.header.code;
-    let (group, stored, queue_id, offset, text, lite_topic, time) = match code {
-        request_code::ACK_MESSAGE => {
-            let h: AckMessageRequestHeader = request.header.header()?;
-            (
-                h.consumer_group,
-                h.topic,
-                h.queue_id,
-                h.offset,
-                h.extra_info,
-                h.lite_topic,
-                None,
-            )
-        }
+    let fields = match code {
+        request_code::ACK_MESSAGE => SingleLeaseFields::of_ack(request.header.header()?),
         request_code::CHANGE_MESSAGE_INVISIBLETIME => {
-            let h: ChangeInvisibleTimeRequestHeader = request.header.header()?;
-            let time = Some(InvisibleTimeChange {
-                duration_ms: h.invisible_time,
-                keeps_reconsume_times: h.suspend.unwrap_or(false),
-            });
-            (
-                h.consumer_group,
-                h.topic,
-                h.queue_id,
-                h.offset,
-                h.extra_info,
-                h.lite_topic,
-                time,
-            )
+            SingleLeaseFields::of_change(request.header.header()?)
         }
         _ => {
-            let work = AckOrChangeInvisibleRequest::Acknowledge(batch(principal, request.body)?);
-            return on_master(broker).map(|()| work);
+            let acks = read_batch_acks(principal, request.body)?;
+            on_master(broker)?;
+            return Ok(LeaseRequest::Acknowledge(acks));
         }
     };
-    let handle = text.parse::<ReceiptHandle>();
-    let topic_kind = handle
-        .as_ref()
-        .map_or(PopSourceTopicKind::Topic, |handle| handle.queue.topic_kind);
-    let original = topic_kind
-        .original(&group, &stored)
-        .unwrap_or(&stored)
-        .to_owned();
-    let owner = principal.authorize(ConsumeAuthorizationRequest::new(code, group, original))?;
-    on_master(broker)?;
-    let lite_topic = lite_topic.filter(|name| !name.is_empty());
-    if lite_topic.is_some() {
-        topic_of(broker, &stored)?;
-    } else {
-        let stored = topic_kind.topic(&owner.group, &owner.topic);
-        check_place(broker, &stored, queue_id, offset, time.is_some().into())?;
-    }
-    let owner = (owner, lite_topic);
-    let handle = handle.map_err(|_| {
-        RequestError::system_error(format!("{text:?} is not the handle of a popped message"))
-    })?;
-    // A handle of another broker names no lease here, even if its numbers fit.
-    let is_ours = *handle.broker_name == *broker.node.name();
-    let none = PopBatchId {
-        start_offset: -1,
-        pop_time: -1,
-    };
-    let message = PoppedMessageId {
-        queue: PopTopicKindAndQueueId {
-            topic_kind,
-            id: queue_id,
-        },
-        batch: if is_ours { handle.batch } else { none },
-        offset,
-    };
-    Ok(match time {
-        Some(time) => {
-            AckOrChangeInvisibleRequest::Extend(owner, message, time, handle.revive_queue_id)
-        }
-        None => AckOrChangeInvisibleRequest::Acknowledge(vec![(owner, vec![message])]),
-    })
+    fields.validate(broker, principal, code)
 }
 
-/// `behind`: how far the offset must lie before the end of its queue.
-fn check_place(
-    broker: &BrokerState,
-    stored: &str,
+/// The fields of ACK_MESSAGE or CHANGE_MESSAGE_INVISIBLETIME, which both concern one message.
+struct SingleLeaseFields {
+    group: String,
+    /// The topic as the client names it, which may be a retry topic.
+    topic: String,
     queue_id: i32,
     offset: i64,
-    behind: i64,
+    receipt_handle: String,
+    lite_topic: Option<String>,
+    /// `None` for an acknowledgement.
+    time_change: Option<InvisibleTimeChange>,
+}
+
+impl SingleLeaseFields {
+    #[inline]
+    fn of_ack(header: AckMessageRequestHeader) -> Self {
+        Self {
+            group: header.consumer_group,
+            topic: header.topic,
+            queue_id: header.queue_id,
+            offset: header.offset,
+            receipt_handle: header.extra_info,
+            lite_topic: header.lite_topic,
+            time_change: None,
+        }
+    }
+
+    #[inline]
+    fn of_change(header: ChangeInvisibleTimeRequestHeader) -> Self {
+        Self {
+            group: header.consumer_group,
+            topic: header.topic,
+            queue_id: header.queue_id,
+            offset: header.offset,
+            receipt_handle: header.extra_info,
+            lite_topic: header.lite_topic,
+            time_change: Some(InvisibleTimeChange {
+                duration_ms: header.invisible_time,
+                keeps_reconsume_times: header.suspend.unwrap_or(false),
+            }),
+        }
+    }
+
+    /// Authorizes the request with this `code`, and checks that it names a valid message.
+    #[inline]
+    fn validate(
+        self,
+        broker: &BrokerState,
+        principal: &Principal,
+        code: i32,
+    ) -> Result<LeaseRequest, RequestError> {
+        let Self {
+            group,
+            topic,
+            queue_id,
+            offset,
+            receipt_handle,
+            lite_topic,
+            time_change,
+        } = self;
+
+        // Permissions apply to the original topic, also for a message from a retry topic. An
+        // invalid handle is reported only after the other checks.
+        let parsed_handle = receipt_handle.parse::<ReceiptHandle>();
+        let topic_kind = parsed_handle
+            .as_ref()
+            .map_or(PopSourceTopicKind::Topic, |handle| handle.queue.topic_kind);
+        let original_topic = topic_kind
+            .original(&group, &topic)
+            .unwrap_or(&topic)
+            .to_owned();
+        let consumer = principal.authorize(ConsumeAuthorizationRequest::new(
+            code,
+            group,
+            original_topic,
+        ))?;
+        on_master(broker)?;
+
+        let lite_topic = lite_topic.filter(|name| !name.is_empty());
+        if lite_topic.is_some() {
+            topic_of(broker, &topic)?;
+        } else {
+            let stored_topic = topic_kind.topic(&consumer.group, &consumer.topic);
+            let min_distance_to_end = i64::from(time_change.is_some());
+            check_queue_offset(broker, &stored_topic, queue_id, offset, min_distance_to_end)?;
+        }
+        let handle = parsed_handle.map_err(|_| {
+            RequestError::system_error(format!(
+                "{receipt_handle:?} is not the handle of a popped message"
+            ))
+        })?;
+
+        // A handle from another broker matches no lease here, even if its numbers do.
+        let batch = if *handle.broker_name == *broker.node.name() {
+            handle.batch
+        } else {
+            PopBatchId {
+                start_offset: -1,
+                pop_time: -1,
+            }
+        };
+        let message = PoppedMessageId {
+            queue: PopTopicKindAndQueueId {
+                topic_kind,
+                id: queue_id,
+            },
+            batch,
+            offset,
+        };
+
+        let owner = (consumer, lite_topic);
+        Ok(match time_change {
+            Some(change) => LeaseRequest::Extend(owner, message, change, handle.revive_queue_id),
+            None => LeaseRequest::Acknowledge(vec![(owner, vec![message])]),
+        })
+    }
+}
+
+/// Checks that the queue exists, and that `offset` lies in it, at least `min_distance_to_end`
+/// before its end.
+fn check_queue_offset(
+    broker: &BrokerState,
+    stored_topic: &str,
+    queue_id: i32,
+    offset: i64,
+    min_distance_to_end: i64,
 ) -> Result<(), RequestError> {
-    let topic = topic_of(broker, stored)?;
+    let topic = topic_of(broker, stored_topic)?;
     if !(0..topic.config.read_queue_nums).contains(&queue_id) {
         return Err(RequestError::new(
             response_code::MESSAGE_ILLEGAL,
             format!(
-                "queueId[{queue_id}] is illegal, topic:[{stored}] topicConfig.readQueueNums:[{}]",
+                "queueId[{queue_id}] is illegal, topic:[{stored_topic}] topicConfig.readQueueNums:[{}]",
                 topic.config.read_queue_nums
             ),
         ));
     }
-    let (min, max) = broker.store.offset_range(stored, queue_id)?;
-    if !(min..=max - behind).contains(&offset) {
+
+    let (min, max) = broker.store.offset_range(stored_topic, queue_id)?;
+    if !(min..=max - min_distance_to_end).contains(&offset) {
         return Err(RequestError::new(
             response_code::NO_MESSAGE,
             format!(
-                "offset is illegal, key:{stored}@{queue_id}, commit:{offset}, store:{min}~{max}"
+                "offset is illegal, key:{stored_topic}@{queue_id}, commit:{offset}, store:{min}~{max}"
             ),
         ));
     }
     Ok(())
 }
 
-fn batch(
+/// Decodes and authorizes the body of BATCH_ACK_MESSAGE.
+fn read_batch_acks(
     principal: &Principal,
     body: &[u8],
-) -> Result<Vec<(AuthorizedPopGroupAndTopic, Vec<PoppedMessageId>)>, RequestError> {
+) -> Result<Vec<(LeaseOwner, Vec<PoppedMessageId>)>, RequestError> {
     let body: BatchAckMessageRequestBody = json::from_slice(body).map_err(|error| {
         RequestError::system_error(format!("the acknowledgements cannot be read: {error}"))
     })?;
     if body.acks.is_empty() {
         return Err(RequestError::new(response_code::NO_MESSAGE, "no messages"));
     }
-    let mut all = Vec::new();
-    let mut bytes = 0;
+
+    let mut acks = Vec::new();
+    let mut total_bytes = 0;
     for ack in body.acks {
         let topic_kind = match &*ack.retry {
             "1" => PopSourceTopicKind::Retry,
@@ -636,7 +759,8 @@ fn batch(
         let bits = STANDARD.decode(&ack.bit_set).map_err(|_| {
             RequestError::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
         })?;
-        let is_set = |at: &usize| bits[at / 8] & 1 << (at % 8) != 0;
+        let is_set = |index: &usize| bits[index / 8] & (1 << (index % 8)) != 0;
+
         let queue = PopTopicKindAndQueueId {
             topic_kind,
             id: ack.queue_id,
@@ -645,41 +769,45 @@ fn batch(
             start_offset: ack.start_offset,
             pop_time: ack.pop_time,
         };
-        let message = |at: usize| PoppedMessageId {
+        let message = |index: usize| PoppedMessageId {
             queue,
             batch,
-            offset: batch.start_offset.saturating_add(at as i64),
+            offset: batch.start_offset.saturating_add(index as i64),
         };
+
         let code = request_code::BATCH_ACK_MESSAGE;
         let owner = principal.authorize(ConsumeAuthorizationRequest::new(
             code,
             ack.consumer_group,
             ack.topic,
         ))?;
-        let set = (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set);
-        let messages: Vec<_> = set.map(message).collect();
-        bytes += size_of::<AuthorizedPopGroupAndTopic>() + size_of_val(&*messages);
-        if bytes > MAX_BATCH_ACK_BYTES {
+
+        let set_bits = (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set);
+        let messages: Vec<_> = set_bits.map(message).collect();
+
+        total_bytes += size_of::<LeaseOwner>() + size_of_val(&*messages);
+        if total_bytes > MAX_BATCH_ACK_BYTES {
             let remark = "too many acknowledgements in one request";
             return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
         }
-        all.push(((owner, None), messages));
+        acks.push(((owner, None), messages));
     }
-    Ok(all)
+    Ok(acks)
 }
 
-impl AckOrChangeInvisibleRequest {
-    /// Its memory besides the names, which are as long as in the request.
+impl LeaseRequest {
+    /// The heap memory of the request, except for its names, whose size the frame length already
+    /// covers.
     fn heap_bytes(&self) -> usize {
-        let Self::Acknowledge(all) = self else {
+        let Self::Acknowledge(acks) = self else {
             return 0;
         };
-        let lists = all.iter().map(|(_, messages)| size_of_val(&**messages));
-        size_of_val(&**all) + lists.sum::<usize>()
+        let list_sizes = acks.iter().map(|(_, messages)| size_of_val(&**messages));
+        size_of_val(&**acks) + list_sizes.sum::<usize>()
     }
 
-    /// Changes the leases in memory. Returns the content of the response. As in upstream, a handle
-    /// that is not known or no longer valid is no error.
+    /// Changes the leases in memory and returns the content of the response. As in upstream, an
+    /// unknown or expired receipt handle is not an error.
     fn execute(
         &self,
         broker: &BrokerState,
@@ -687,22 +815,28 @@ impl AckOrChangeInvisibleRequest {
         writer: &mut PopLeaseRecordEncoder,
     ) -> SendAckPayload {
         match self {
-            Self::Acknowledge(all) => {
-                for ((owner, lite_topic), messages) in all {
+            Self::Acknowledge(acks) => {
+                for ((owner, lite_topic), messages) in acks {
                     let lite_topic = lite_topic.as_deref();
                     leases::acknowledge_all(broker, owner, lite_topic, messages, writer, |_| {});
                 }
                 SendAckPayload::Done
             }
-            Self::Extend((owner, lite_topic), message, time, revive_queue_id) => {
+            Self::Extend((owner, lite_topic), message, time_change, revive_queue_id) => {
                 let lite_topic = lite_topic.as_deref();
-                let new = leases::change_invisible_time(
-                    broker, owner, lite_topic, *message, *time, writer,
+                let new_batch = leases::change_invisible_time(
+                    broker,
+                    owner,
+                    lite_topic,
+                    *message,
+                    *time_change,
+                    writer,
                 );
+
                 let now = || broker.node.clock.now_ms();
                 let header = ChangeInvisibleTimeResponseHeader {
-                    pop_time: new.map_or_else(now, |id| id.pop_time),
-                    invisible_time: time.duration_ms,
+                    pop_time: new_batch.map_or_else(now, |id| id.pop_time),
+                    invisible_time: time_change.duration_ms,
                     revive_qid: *revive_queue_id,
                 };
                 let response = RemotingCommand::response(response_code::SUCCESS)
@@ -714,8 +848,7 @@ impl AckOrChangeInvisibleRequest {
     }
 }
 
-/// PEEK_MESSAGE (200052): the next messages of a group, which stay where they are. May read from
-/// disk.
+/// PEEK_MESSAGE (200052): returns a group's next messages without leasing them. May read from disk.
 pub(crate) fn peek_message(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -725,26 +858,28 @@ pub(crate) fn peek_message(
     let group = &*header.consumer_group;
     let topic = &*header.topic;
     let config = broker.node.config();
-    let request =
+
+    let authorized =
         principal.authorize(ConsumeAuthorizationRequest::new(request.code, group, topic))?;
-    let mut job = job(broker, &config, &request, header.queue_id, None)?;
+    let mut job = job(broker, &config, &authorized, header.queue_id, None)?;
     job.max_count = usize::try_from(header.max_msg_nums).unwrap_or(0);
-    let (found, rest) = pop::peek(broker, &job);
-    let (code, remark) = if found.is_empty() {
+
+    let (record_bytes, remaining_count) = pop::peek(broker, &job);
+    let (code, remark) = if record_bytes.is_empty() {
         (response_code::PULL_NOT_FOUND, "NO_MESSAGE_IN_QUEUE")
     } else {
         (response_code::SUCCESS, "FOUND")
     };
-    let header = PopMessageResponseHeader {
-        rest_num: rest,
+    let response_header = PopMessageResponseHeader {
+        rest_num: remaining_count,
         ..PopMessageResponseHeader::default()
     };
     Ok(RemotingCommand::error(code, remark)
-        .with_header(&header)
-        .with_body(found.freeze()))
+        .with_header(&response_header)
+        .with_body(record_bytes.freeze()))
 }
 
-/// NOTIFICATION (200054): waits until a group would get a message.
+/// NOTIFICATION (200054): waits until a message is available for a group to pop.
 pub(super) async fn notification(
     broker: Arc<BrokerState>,
     principal: Principal,
@@ -753,23 +888,27 @@ pub(super) async fn notification(
     let code = request.code;
     let header = request.header::<NotificationRequestHeader>()?;
     drop(request);
+
     let group = &*header.consumer_group;
     let topic = &*header.topic;
-    let order = header.order.unwrap_or(false);
-    let attempt = order.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
+    let is_ordered = header.order.unwrap_or(false);
+    let attempt_id = is_ordered.then(|| header.attempt_id.as_deref().unwrap_or_default().into());
+
     let config = broker.node.config();
-    let request = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
-    let mut job = job(&broker, &config, &request, header.queue_id, attempt)?;
+    let authorized = principal.authorize(ConsumeAuthorizationRequest::new(code, group, topic))?;
+    let mut job = job(&broker, &config, &authorized, header.queue_id, attempt_id)?;
     if let (Some(kind), Some(expression)) = (&header.exp_type, &header.exp) {
         pop_request::set_filter(&broker, &config, &mut job, (kind, expression))?;
     }
-    let poll = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
-    let (has_msg, polling_full) = pop::wait_for_message(&broker, &job, poll.min(MAX_POLL)).await;
-    let header = NotificationResponseHeader {
+
+    let poll_time = Duration::from_millis(u64::try_from(header.poll_time).unwrap_or(0));
+    let (has_msg, polling_full) =
+        pop::wait_for_message(&broker, &job, poll_time.min(MAX_POLL)).await;
+    let response_header = NotificationResponseHeader {
         has_msg,
         polling_full,
     };
-    Ok(RemotingCommand::response(response_code::SUCCESS).with_header(&header))
+    Ok(RemotingCommand::response(response_code::SUCCESS).with_header(&response_header))
 }
 
 /// POLLING_INFO (200055): how many consumers of a group wait for a message.
@@ -781,11 +920,12 @@ pub(crate) fn polling_info(
     topic_of(broker, &header.topic)?;
     let group = &*header.consumer_group;
     let topic = &*header.topic;
-    let waiting = broker
+
+    let waiting_count = broker
         .suspended_polls
         .waiting_pops(group, topic, header.queue_id);
-    let header = PollingInfoResponseHeader {
-        polling_num: i32::try_from(waiting).unwrap_or(i32::MAX),
+    let response_header = PollingInfoResponseHeader {
+        polling_num: i32::try_from(waiting_count).unwrap_or(i32::MAX),
     };
-    Ok(RemotingCommand::response(response_code::SUCCESS).with_header(&header))
+    Ok(RemotingCommand::response(response_code::SUCCESS).with_header(&response_header))
 }

@@ -28,22 +28,15 @@ pub(crate) fn query_message(
             .ext(name)
             .ok_or_else(|| CustomHeaderError::missing(name))
     };
-    let config = broker.node.config();
-    let limit = i64::from(config.max_msgs_num_batch).max(1);
-    let asked = if request.ext_bool(UNIQUE_KEY_QUERY) == Some(true) {
-        i64::from(config.default_query_max_num)
-    } else {
-        request.number_or("maxNum", limit)?
-    };
-    let max_count = usize::try_from(asked.clamp(1, limit)).unwrap_or(1);
+    let max_count = max_result_count(broker, request)?;
     let topic = required("topic")?;
     let key = required("key")?;
     let begin = request.number_or("beginTimestamp", 0)?;
     let end = request.number_or("endTimestamp", i64::MAX)?;
     let end_phy_offset = page_end(broker, request.text_or_blank("lastKey"))?;
-    let is_tag = request.text_or_blank("indexType") == "T"
-        && request.ext_bool(UNIQUE_KEY_QUERY) != Some(true);
-    let mut found = if is_tag {
+
+    let is_tag_query = request.text_or_blank("indexType") == "T" && !request.flag(UNIQUE_KEY_QUERY);
+    let mut result = if is_tag_query {
         let search = MessageQueryByTag {
             topic,
             tag: key,
@@ -66,42 +59,66 @@ pub(crate) fn query_message(
             .store
             .query_below(topic, key, max_count, (begin, end), end_phy_offset)?
     };
-    // The index still has the messages of a deleted topic.
-    found.records.retain(|record| {
+
+    // The index may still have entries for the messages of a deleted topic.
+    result.records.retain(|record| {
         MessageRecordView::parse(record)
             .is_ok_and(|record| !broker.state_log.is_deleted(topic, record.physical_offset))
     });
-    let response = if found.records.is_empty() {
+    Ok(query_response(&result))
+}
+
+/// Returns the maximum number of messages in the response to a query.
+fn max_result_count(
+    broker: &BrokerState,
+    request: &RemotingCommand,
+) -> Result<usize, RequestError> {
+    let config = broker.node.config();
+    let limit = i64::from(config.max_msgs_num_batch).max(1);
+    let requested_count = if request.flag(UNIQUE_KEY_QUERY) {
+        i64::from(config.default_query_max_num)
+    } else {
+        request.number_or("maxNum", limit)?
+    };
+    Ok(usize::try_from(requested_count.clamp(1, limit)).unwrap_or(1))
+}
+
+/// Builds the response to a query. It reports the progress of the index even if nothing was found.
+fn query_response(result: &QueryMessageResult) -> RemotingCommand {
+    let response = if result.records.is_empty() {
         RemotingCommand::error(
             response_code::QUERY_NOT_FOUND,
             "can not find message, maybe time range not correct",
         )
     } else {
-        let mut body = BytesMut::with_capacity(found.records.iter().map(Bytes::len).sum());
-        for record in &found.records {
+        let mut body = BytesMut::with_capacity(result.records.iter().map(Bytes::len).sum());
+        for record in &result.records {
             body.extend_from_slice(record);
         }
         RemotingCommand::response(response_code::SUCCESS).with_body(body.freeze())
     };
-    let response = response
+
+    response
         .with_ext(
             "indexLastUpdateTimestamp",
-            found.index_last_update_timestamp.to_string(),
+            result.index_last_update_timestamp.to_string(),
         )
         .with_ext(
             "indexLastUpdatePhyoffset",
-            found.index_last_update_phy_offset.to_string(),
-        );
-    Ok(response)
+            result.index_last_update_phy_offset.to_string(),
+        )
 }
 
-/// The position before which the next page lies. `last_key` ends with the unique key and the
-/// position of the last message that the client has. Tools send it to all brokers, but a position
-/// means something only in one log, so the others have no next page.
+/// Returns the log position below which the next page of results is searched.
+///
+/// `last_key` ends with the unique key and the position of the last message that the client has.
+/// Tools send it to all brokers, but the position is valid in only one log. The other brokers have
+/// no next page and return 0.
 fn page_end(broker: &BrokerState, last_key: &str) -> Result<u64, RequestError> {
     if last_key.is_empty() {
         return Ok(u64::MAX);
     }
+
     let mut parts = last_key.rsplit('@');
     let position = parts.next().and_then(|position| position.parse().ok());
     let (Some(position), Some(unique_key)) = (position, parts.next()) else {
@@ -109,13 +126,14 @@ fn page_end(broker: &BrokerState, last_key: &str) -> Result<u64, RequestError> {
             "lastKey must be an index key as queryMsgByKey prints it",
         ));
     };
-    let is_here = broker.store.record_at(position)?.is_some_and(|bytes| {
+
+    let is_in_this_log = broker.store.record_at(position)?.is_some_and(|bytes| {
         MessageRecordView::parse(&bytes).is_ok_and(|record| {
-            let own = record.property(property::UNIQ_KEY);
-            own.is_none_or(|own| own == unique_key.as_bytes())
+            let stored_key = record.property(property::UNIQ_KEY);
+            stored_key.is_none_or(|stored_key| stored_key == unique_key.as_bytes())
         })
     });
-    Ok(if is_here { position } else { 0 })
+    Ok(if is_in_this_log { position } else { 0 })
 }
 
 /// Returns the record at the offset in the message id. The host in the id is ignored.

@@ -21,6 +21,7 @@ pub(crate) async fn recall_message(
         producer_group: request.text_or_blank("producerGroup").to_owned(),
         is_forwarded: request.ext(FORWARDED).is_some(),
     })?;
+
     let id = recall(&broker, request).await?;
     let config = broker.node.config();
     Ok(ok()?

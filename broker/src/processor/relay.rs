@@ -22,8 +22,9 @@ use crate::authorization::{Authorizer, Principal};
 
 /// First client version that can answer these requests (V3_1_8_SNAPSHOT).
 const VERSION_WITH_RELAYS: i32 = 62;
-/// Upstream's timeouts: 10 s for a forwarded request, 5 s for each member in request 223.
+/// The timeout for a request that is relayed to a consumer, as in upstream.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for each member's response to request 221, as in upstream.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// GET_CONSUMER_RUNNING_INFO (307).
@@ -54,38 +55,42 @@ pub(crate) async fn consume_message_directly(
     let offset = MessageId::parse(id)
         .ok_or_else(|| RequestError::system_error(format!("the message id {id} cannot be read")))?
         .phy_offset;
+
     let state = Arc::clone(&broker);
-    let needs = (request.code, AclActionSet::SUB);
+    let permission = (request.code, AclActionSet::SUB);
     let group = request.text("consumerGroup")?.to_owned();
     let members = broker.clients.consumers.group(&group);
     let consumer = members.and_then(|members| members.find(request.text_or_blank("clientId")));
-    let read = runtime::task::spawn_blocking(move || {
-        let Some(record) = principal.read_message(&state, needs, Some(&group), offset)? else {
+
+    let read_task = runtime::task::spawn_blocking(move || {
+        let Some(record) = principal.read_message(&state, permission, Some(&group), offset)? else {
             return Ok(None);
         };
+
         // The consumer's user needs the same permission.
         if let Some((authorizer, consumer)) = Authorizer::of(&state).zip(consumer) {
             Principal::of_client(Some(&authorizer), &consumer).read_message(
                 &state,
-                needs,
+                permission,
                 Some(&group),
                 offset,
             )?;
         }
         Ok::<_, RequestError>(Some(record))
     });
-    let Some(record) = read.await.unwrap_or(Ok(None))? else {
+    let Some(record) = read_task.await.unwrap_or(Ok(None))? else {
         return Err(RequestError::system_error(format!(
             "can not find message by the offset, {offset}"
         )));
     };
+
     let relayed = with_fields(&request, FIELDS)
         .with_ext("brokerName", broker.node.name())
         .with_body(record);
     call_consumer(&broker, relayed).await
 }
 
-/// A new request with the same code, only these of the fields, and no body.
+/// Returns a new request with the same code, only the ext fields in `names`, and no body.
 fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
     RemotingCommand {
         ext_fields: names
@@ -96,6 +101,7 @@ fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
     }
 }
 
+/// Sends `request` to the consumer that it names, and returns the consumer's response.
 async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?;
     let client_id = request.text_or_blank("clientId");
@@ -104,20 +110,22 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
         .consumers
         .group(group)
         .and_then(|members| members.find(client_id));
+
     let connections = &broker.clients.connections;
-    if member
+    let is_grpc_client = member
         .as_ref()
-        .is_some_and(|member| connections.session(member.connection_id).is_some())
-    {
+        .is_some_and(|member| connections.session(member.connection_id).is_some());
+    if is_grpc_client {
         let remark = "clients that speak gRPC do not report this";
         return Err(RequestError::new(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
             remark,
         ));
     }
+
     let connection = member
         .as_ref()
-        .and_then(|member| broker.clients.connections.get(member.connection_id));
+        .and_then(|member| connections.get(member.connection_id));
     let (Some(member), Some(connection)) = (member, connection) else {
         return Err(RequestError::system_error(format!(
             "The Consumer <{group}> <{client_id}> not online"
@@ -129,6 +137,7 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
             member.version
         )));
     }
+
     match connection.invoke(request.clone(), RELAY_TIMEOUT).await {
         Ok(response) => Ok(response),
         Err(InvokeError::Timeout(..)) => Err(RequestError::new(
@@ -152,7 +161,7 @@ pub(crate) async fn get_consumer_status(
 ) -> RequestHandlerResult {
     let topic = request.text("topic")?;
     let group = request.text("group")?;
-    let only = request.text_or_blank("clientAddr");
+    let selected_client_id = request.text_or_blank("clientAddr");
     let members = broker
         .clients
         .consumers
@@ -164,11 +173,14 @@ pub(crate) async fn get_consumer_status(
             "No Any Consumer online in the consumer group: [{group}]"
         )));
     }
-    let mut status = GetConsumerStatusBody::default();
+
+    // Ask all members concurrently.
+    let is_selected =
+        |client_id: &str| selected_client_id.is_empty() || client_id == selected_client_id;
     let mut calls = Vec::new();
     for member in members
         .into_iter()
-        .filter(|member| only.is_empty() || *member.client_id == *only)
+        .filter(|member| is_selected(&member.client_id))
     {
         if member.version < VERSION_WITH_RESET {
             return Err(RequestError::system_error(format!(
@@ -179,14 +191,19 @@ pub(crate) async fn get_consumer_status(
         let Some(connection) = broker.clients.connections.get(member.connection_id) else {
             continue;
         };
-        let question = RemotingCommand::request(request_code::GET_CONSUMER_STATUS_FROM_CLIENT)
-            .with_ext("topic", topic)
-            .with_ext("group", group);
+
+        let status_request =
+            RemotingCommand::request(request_code::GET_CONSUMER_STATUS_FROM_CLIENT)
+                .with_ext("topic", topic)
+                .with_ext("group", group);
         calls.push((
             member.client_id,
-            runtime::task::spawn(async move { ask(&connection, question).await }),
+            runtime::task::spawn(async move { query_status(&connection, status_request).await }),
         ));
     }
+
+    let mut status = GetConsumerStatusBody::default();
+
     for (client_id, call) in calls {
         if let Ok(Some(response)) = call.await {
             status
@@ -194,6 +211,7 @@ pub(crate) async fn get_consumer_status(
                 .insert(client_id.to_string(), response.message_queue_table);
         }
     }
+
     let text = json::to_vec(
         &status,
         MessageQueueJsonKeyStyle::for_language(request.language),
@@ -201,10 +219,17 @@ pub(crate) async fn get_consumer_status(
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
 }
 
-async fn ask(connection: &Connection, request: RemotingCommand) -> Option<GetConsumerStatusBody> {
+/// Asks one consumer for its offsets. Returns `None` if it sends no valid response in time.
+async fn query_status(
+    connection: &Connection,
+    request: RemotingCommand,
+) -> Option<GetConsumerStatusBody> {
     let response = connection.invoke(request, STATUS_TIMEOUT).await.ok()?;
     if !response.is_success() || response.body.is_empty() {
         return None;
     }
-    response.json().map_err(|error| tracing::warn!(%error, peer = %connection.peer(), "an answer to 221 cannot be read")).ok()
+    let status = response.json().inspect_err(|error| {
+    tracing::warn!(%error, peer = %connection.peer(), "cannot parse a consumer's response to request 221");
+});
+    status.ok()
 }

@@ -1,9 +1,9 @@
-//! Request-reply: a consumer's reply (324, 325) goes straight to the producer that asked (326)
-//! (upstream `ReplyMessageProcessor`).
+//! Request-reply messaging: a consumer's reply (324, 325) is pushed directly to the requesting
+//! producer (326). See upstream `ReplyMessageProcessor`.
 //!
-//! A producer is known only to the masters that it has sent a heartbeat to. Upstream refuses the
-//! reply elsewhere, and the consumer has to find the right master by trying; here the master passes
-//! it on to the others.
+//! A producer is known only to the masters that have received its heartbeat. In upstream, the other
+//! masters reject the reply, and the consumer has to try them until it finds the right one. Here a
+//! master forwards the reply to the other masters.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,14 +29,15 @@ use crate::forward::{FORWARD_TIMEOUT, FORWARDED};
 use crate::send::put::{AppendedMessage, MessageAppender, ProducerSendRequest, PutMessageBuffers};
 use crate::send::quotas::SendThrottleMode;
 
-/// Upstream's patience with the producer.
+/// The timeout for pushing a reply to the producer, as in upstream.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// A producer that has just started sends its first heartbeat within this time. Upstream refuses a
-/// reply that is faster.
+/// A producer that has just started sends its first heartbeat within this time, so a reply waits
+/// this long for an unknown producer. Upstream rejects a reply that arrives before the heartbeat.
 const HEARTBEAT_WITHIN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Upstream's remarks, which clients log.
+/// The start of upstream's remark for a reply that was not pushed. Clients log it.
 const PUSH_FAILED: &str = "push reply message";
+/// The end of upstream's remark if the producer is unknown.
 const NOT_FOUND: &str = " not found.";
 
 /// SEND_REPLY_MESSAGE (324, 325).
@@ -45,7 +46,7 @@ pub(crate) async fn send_reply_message(
     principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    let header = header(&request)?;
+    let header = read_header(&request)?;
     broker.accepts_sends()?;
     let Some(topic) = broker.metadata.topics.get(&header.topic) else {
         return Err(RequestError::topic_absent(&header.topic));
@@ -56,6 +57,7 @@ pub(crate) async fn send_reply_message(
             format!("the topic[{}] sending message is forbidden", header.topic),
         ));
     }
+
     let properties = header.properties.clone().unwrap_or_default();
     let Some(client_id) = find_property(properties.as_bytes(), property::MESSAGE_REPLY_TO_CLIENT)
         .map(|id| String::from_utf8_lossy(id).into_owned())
@@ -64,82 +66,103 @@ pub(crate) async fn send_reply_message(
             "the reply has no property REPLY_TO_CLIENT, which names the producer that asked",
         ));
     };
-    let passed_on = request.ext(FORWARDED).is_some();
-    let pushed = deliver(
-        &broker, &principal, &header, &client_id, &request, passed_on,
+
+    // The reply is stored even if the push fails, so the push's error is returned only afterwards.
+    let is_forwarded = request.ext(FORWARDED).is_some();
+    let push_result = deliver(
+        &broker,
+        &principal,
+        &header,
+        &client_id,
+        &request,
+        is_forwarded,
     )
     .await;
-    let mut response = SendMessageResponseHeader {
+
+    let mut response_header = SendMessageResponseHeader {
         msg_id: "0".to_owned(),
         queue_id: header.queue_id,
         ..SendMessageResponseHeader::default()
     };
-    // The master that passes a reply on stores it, and counts it in the quotas.
-    let is_stored = passed_on && principal.may_be_forwarded();
-    if broker.node.config().store_reply_message_enable && !is_stored {
+    // The master that forwards a reply stores it and charges it to the quotas.
+    let is_stored_by_sender = is_forwarded && principal.may_be_forwarded();
+    if broker.node.config().store_reply_message_enable && !is_stored_by_sender {
         let state = Arc::clone(&broker);
-        let stored =
+        let store_task =
             runtime::task::spawn_blocking(move || store(&state, &principal, &header, &request));
-        if let Ok(Some((id, queue_offset, delay))) = stored.await {
-            if !delay.is_zero() {
-                tokio::time::sleep(delay).await;
+        if let Ok(Some((id, queue_offset, quota_delay))) = store_task.await {
+            if !quota_delay.is_zero() {
+                tokio::time::sleep(quota_delay).await;
             }
-            response.msg_id = id.to_string();
-            response.queue_offset = queue_offset;
+            response_header.msg_id = id.to_string();
+            response_header.queue_offset = queue_offset;
         }
     }
-    pushed?;
+
+    push_result?;
     let config = broker.node.config();
     Ok(RemotingCommand::response(response_code::SUCCESS)
-        .with_header(&response)
+        .with_header(&response_header)
         .with_ext("MSG_REGION", &config.region_id)
         .with_ext("TRACE_ON", config.trace_on.to_string()))
 }
 
-fn header(request: &RemotingCommand) -> Result<SendMessageRequestHeader, RequestError> {
+/// Decodes the header of either version of the request.
+fn read_header(request: &RemotingCommand) -> Result<SendMessageRequestHeader, RequestError> {
     if request.code == request_code::SEND_REPLY_MESSAGE {
         return Ok(request.header()?);
     }
-    let short: SendMessageRequestHeaderV2 = request.header()?;
+    let short_header: SendMessageRequestHeaderV2 = request.header()?;
     Ok(SendMessageRequestHeader {
-        producer_group: short.producer_group,
-        topic: short.topic,
-        default_topic: short.default_topic,
-        default_topic_queue_nums: short.default_topic_queue_nums,
-        queue_id: short.queue_id,
-        sys_flag: short.sys_flag,
-        born_timestamp: short.born_timestamp,
-        flag: short.flag,
-        properties: short.properties,
-        reconsume_times: short.reconsume_times,
-        unit_mode: short.unit_mode,
-        max_reconsume_times: short.max_reconsume_times,
-        batch: short.batch,
-        broker_name: short.broker_name,
+        producer_group: short_header.producer_group,
+        topic: short_header.topic,
+        default_topic: short_header.default_topic,
+        default_topic_queue_nums: short_header.default_topic_queue_nums,
+        queue_id: short_header.queue_id,
+        sys_flag: short_header.sys_flag,
+        born_timestamp: short_header.born_timestamp,
+        flag: short_header.flag,
+        properties: short_header.properties,
+        reconsume_times: short_header.reconsume_times,
+        unit_mode: short_header.unit_mode,
+        max_reconsume_times: short_header.max_reconsume_times,
+        batch: short_header.batch,
+        broker_name: short_header.broker_name,
     })
 }
 
-/// Brings the reply to the producer that asked, wherever it is connected.
+/// Delivers the reply to the requesting producer, whether it is connected to this master or
+/// another.
 async fn deliver(
     broker: &BrokerState,
     principal: &Principal,
     header: &SendMessageRequestHeader,
     client_id: &str,
     request: &RemotingCommand,
-    passed_on: bool,
+    is_forwarded: bool,
 ) -> Result<(), RequestError> {
-    let from = principal.address();
-    let give_up = Instant::now() + HEARTBEAT_WITHIN;
+    let sender_address = principal.address();
+    let deadline = Instant::now() + HEARTBEAT_WITHIN;
     loop {
         let clients = &broker.clients;
-        let connection = clients.producers.connection_of_client(client_id);
-        if let Some(connection) = connection.and_then(|id| clients.connections.get(id)) {
-            return push(broker, &connection, from, header, client_id, request).await;
+        let connection_id = clients.producers.connection_of_client(client_id);
+        if let Some(connection) = connection_id.and_then(|id| clients.connections.get(id)) {
+            return push(
+                broker,
+                &connection,
+                sender_address,
+                header,
+                client_id,
+                request,
+            )
+            .await;
         }
-        if !passed_on && let Some(pushed) = forward(broker, principal, request).await {
-            return pushed;
+
+        if !is_forwarded && let Some(push_result) = forward(broker, principal, request).await {
+            return push_result;
         }
-        if passed_on || Instant::now() >= give_up {
+
+        if is_forwarded || Instant::now() >= deadline {
             return Err(RequestError::system_error(format!(
                 "{PUSH_FAILED} fail, channel of <{client_id}>{NOT_FOUND}"
             )));
@@ -148,11 +171,11 @@ async fn deliver(
     }
 }
 
-/// Gives the reply to a producer that is connected to this broker.
+/// Pushes the reply to a producer that is connected to this broker.
 async fn push(
     broker: &BrokerState,
     connection: &Connection,
-    from: SocketAddr,
+    sender_address: SocketAddr,
     header: &SendMessageRequestHeader,
     client_id: &str,
     request: &RemotingCommand,
@@ -164,7 +187,8 @@ async fn push(
         property::PUSH_REPLY_TIME,
         now.to_string().as_bytes(),
     );
-    let push = RemotingCommand::request(request_code::PUSH_REPLY_MESSAGE_TO_CLIENT)
+
+    let push_request = RemotingCommand::request(request_code::PUSH_REPLY_MESSAGE_TO_CLIENT)
         .with_header(&ReplyMessageRequestHeader {
             producer_group: header.producer_group.clone(),
             topic: header.topic.clone(),
@@ -177,12 +201,13 @@ async fn push(
             properties: Some(String::from_utf8_lossy(&properties).into_owned()),
             reconsume_times: header.reconsume_times,
             unit_mode: header.unit_mode,
-            born_host: from.to_string(),
+            born_host: sender_address.to_string(),
             store_host: broker.node.store_host().to_string(),
             store_timestamp: now,
         })
         .with_body(request.body.clone());
-    match connection.invoke(push, PUSH_TIMEOUT).await {
+
+    match connection.invoke(push_request, PUSH_TIMEOUT).await {
         Ok(response) if response.is_success() => Ok(()),
         Ok(response) => Err(RequestError::system_error(format!(
             "{PUSH_FAILED} to {client_id} fail: {}",
@@ -194,15 +219,15 @@ async fn push(
     }
 }
 
-/// What another master has done with a reply.
-enum ReplyMessageForwardOutcome {
+/// The result of forwarding a reply to another master.
+enum ForwardOutcome {
     Pushed,
     PushFailed(RequestError),
-    /// It does not know the producer, or has refused the request.
+    /// The master does not know the producer, or rejected the request.
     NotAttempted,
 }
 
-impl ReplyMessageForwardOutcome {
+impl ForwardOutcome {
     /// An unknown producer and a failed push differ only in the remark (upstream
     /// `ReplyMessageProcessor.pushReplyMessage`).
     fn decode(response: RemotingCommand) -> Self {
@@ -218,18 +243,19 @@ impl ReplyMessageForwardOutcome {
     }
 }
 
-/// Asks the other masters of the topic, one after the other, until one of them knows the producer.
-/// Returns its result.
+/// Forwards the reply to the topic's other masters, one at a time, until one knows the producer.
+/// Returns the result of that master's push, or `None` if no master knows the producer.
 async fn forward(
     broker: &BrokerState,
     principal: &Principal,
     request: &RemotingCommand,
 ) -> Option<Result<(), RequestError>> {
-    let header = header(request).ok()?;
+    let header = read_header(request).ok()?;
     let name_servers = broker.node.config().namesrv_addr.clone();
     let admin =
         AdminClient::new(broker.namesrv_client.clone(), name_servers).with_timeout(FORWARD_TIMEOUT);
     let route = admin.topic_route(&header.topic).await.ok()??;
+
     for master in route
         .broker_datas
         .iter()
@@ -242,19 +268,19 @@ async fn forward(
         else {
             continue;
         };
-        match ReplyMessageForwardOutcome::decode(response) {
-            ReplyMessageForwardOutcome::Pushed => return Some(Ok(())),
-            ReplyMessageForwardOutcome::PushFailed(error) => return Some(Err(error)),
-            ReplyMessageForwardOutcome::NotAttempted => {}
+
+        match ForwardOutcome::decode(response) {
+            ForwardOutcome::Pushed => return Some(Ok(())),
+            ForwardOutcome::PushFailed(error) => return Some(Err(error)),
+            ForwardOutcome::NotAttempted => {}
         }
     }
     None
 }
 
-/// Sends the reply to its topic. It has reached its producer, or not: a failure here changes
-/// nothing about that. Blocks.
+/// Stores the reply in its topic. A failure here does not affect the push to the producer. Blocks.
 ///
-/// Returns its id, its queue offset, and how long a quota delays the response.
+/// Returns the message id, the queue offset, and how long a quota delays the response.
 fn store(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -269,7 +295,8 @@ fn store(
     header.flag = reply.flag;
     header.reconsume_times = reply.reconsume_times.unwrap_or(0);
     header.properties = EscapedHeaderText::plain(reply.properties.as_deref()?.as_bytes());
-    let sent = ProducerSendRequest {
+
+    let send_request = ProducerSendRequest {
         request_code: request.code,
         header: &header,
         body: &request.body,
@@ -279,21 +306,23 @@ fn store(
         quota_permits: &ConnectionQuotaPermits::default(),
         throttle_mode: SendThrottleMode::DelayedResponse,
     };
+
     let appender = MessageAppender {
         broker,
         config: &broker.node.config(),
         topics: &broker.metadata.topics.table(),
     };
     let epoch = broker.pending_send_acks.epoch();
-    let sent = principal.authorize(sent).ok()?;
-    let stored = appender.put(&mut PutMessageBuffers::default(), &sent);
+    let authorized = principal.authorize(send_request).ok()?;
+    let put_result = appender.put(&mut PutMessageBuffers::default(), &authorized);
     let AppendedMessage {
         appended,
         quota_delay,
         ..
-    } = stored
+    } = put_result
         .inspect_err(|why| tracing::debug!(topic = reply.topic, ?why, "a reply was not stored"))
         .ok()?;
+
     broker.store.drive();
     let id = MessageId {
         host: broker.node.store_host(),

@@ -33,17 +33,21 @@ pub(crate) fn reset_offset(
     // A reset to a given offset needs no time.
     let timestamp: Option<i64> = request.optional_number("timestamp")?;
     tracing::info!(topic = topic_name, group, timestamp, "reset offsets");
+
     let Some(topic) = broker.metadata.topics.get(topic_name) else {
         return Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("Topic {topic_name} does not exist"),
         ));
     };
+
     let targets = if broker.node.config().use_server_side_reset_offset {
-        on_the_server(broker, request, &topic, group, timestamp)?
+        reset_on_server(broker, request, &topic, group, timestamp)?
     } else {
-        through_the_clients(broker, request, &topic, group, required(timestamp)?)?
+        reset_through_clients(broker, request, &topic, group, required(timestamp)?)?
     };
+
+    // The new offsets refer to this log, so they need no correction for forks.
     for (queue, _) in targets.iter() {
         broker
             .state_log
@@ -67,7 +71,8 @@ fn required(timestamp: Option<i64>) -> Result<i64, CustomHeaderError> {
     timestamp.ok_or_else(|| CustomHeaderError::missing("timestamp"))
 }
 
-fn on_the_server(
+/// Resets a group's offsets on the broker, as 5.x does. Returns the new offsets.
+fn reset_on_server(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
     topic: &Topic,
@@ -80,45 +85,18 @@ fn on_the_server(
             format!("Group {group} does not exist"),
         ));
     }
+
     broker
         .metadata
         .offsets
         .check_room(&broker.node.config(), group, topic.name())?;
-    let queue_id: i32 = request.number_or("queueId", -1)?;
-    let offset: i64 = request.number_or("offset", -1)?;
-    let mut targets = ResetOffsetTable::default();
-    if queue_id >= 0 {
-        if queue_id >= topic.config.read_queue_nums {
-            return Err(RequestError::system_error(format!(
-                "Queue {queue_id} of topic {} does not exist",
-                topic.name()
-            )));
-        }
-        let target = if offset >= 0 {
-            let (min, max) = broker.store.offset_range(topic.name(), queue_id)?;
-            if offset < min || offset > max + 1 {
-                return Err(RequestError::system_error(format!(
-                    "Target offset {offset} not in consume queue range [{min}-{max}]"
-                )));
-            }
-            offset
-        } else {
-            offset_by_time(broker, topic.name(), queue_id, required(timestamp)?)?
-        };
-        targets.insert(queue(broker, topic, queue_id), target);
-    } else {
-        for queue_id in 0..topic.config.read_queue_nums {
-            targets.insert(
-                queue(broker, topic, queue_id),
-                offset_by_time(broker, topic.name(), queue_id, required(timestamp)?)?,
-            );
-        }
-    }
+    let targets = requested_offsets(broker, request, topic, timestamp)?;
     if targets.is_empty() {
         return Err(RequestError::system_error("No queues to reset."));
     }
+
     leases::wait_loaded(broker)?;
-    let logged = broker.change_state(|| {
+    let log_result = broker.change_state(|| {
         let offsets = &broker.metadata.offsets;
         for (queue, target) in targets.iter() {
             offsets.assign_reset(group, topic.name(), queue.queue_id, *target);
@@ -126,21 +104,65 @@ fn on_the_server(
         }
         Ok::<(), RequestError>(())
     });
+
+    // Wake the waiting pulls even if the change was not confirmed, because it is already in memory.
     for (queue, _) in targets.iter() {
         pull::wake(broker, topic.name(), queue.queue_id);
     }
-    logged?;
+    log_result?;
     Ok(targets)
 }
 
-fn through_the_clients(
+/// Returns the new offset of the queue that the request names, or of all queues if it names none.
+fn requested_offsets(
+    broker: &BrokerState,
+    request: &RemotingCommand,
+    topic: &Topic,
+    timestamp: Option<i64>,
+) -> Result<ResetOffsetTable, RequestError> {
+    let queue_id: i32 = request.number_or("queueId", -1)?;
+    let offset: i64 = request.number_or("offset", -1)?;
+    let mut targets = ResetOffsetTable::default();
+
+    if queue_id < 0 {
+        for id in 0..topic.config.read_queue_nums {
+            let target = offset_by_time(broker, topic.name(), id, required(timestamp)?)?;
+            targets.insert(queue(broker, topic, id), target);
+        }
+        return Ok(targets);
+    }
+
+    if queue_id >= topic.config.read_queue_nums {
+        return Err(RequestError::system_error(format!(
+            "Queue {queue_id} of topic {} does not exist",
+            topic.name()
+        )));
+    }
+
+    let target = if offset >= 0 {
+        let (min, max) = broker.store.offset_range(topic.name(), queue_id)?;
+        if offset < min || offset > max + 1 {
+            return Err(RequestError::system_error(format!(
+                "Target offset {offset} not in consume queue range [{min}-{max}]"
+            )));
+        }
+        offset
+    } else {
+        offset_by_time(broker, topic.name(), queue_id, required(timestamp)?)?
+    };
+    targets.insert(queue(broker, topic, queue_id), target);
+    Ok(targets)
+}
+
+/// Tells a group's members to reset their offsets, as 4.9 does. Returns the new offsets.
+fn reset_through_clients(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
     topic: &Topic,
     group: &str,
     timestamp: i64,
 ) -> Result<ResetOffsetTable, RequestError> {
-    let force = request.flag("isForce");
+    let is_forced = request.flag("isForce");
     let mut targets = ResetOffsetTable::default();
     for queue_id in 0..topic.config.read_queue_nums {
         let Some(committed) = broker.metadata.offsets.query(group, topic.name(), queue_id) else {
@@ -148,16 +170,16 @@ fn through_the_clients(
                 "THe consumer group <{group}> not exist"
             )));
         };
-        let by_time = offset_by_time(broker, topic.name(), queue_id, timestamp)?;
-        targets.insert(
-            queue(broker, topic, queue_id),
-            if force {
-                by_time
-            } else {
-                by_time.min(committed)
-            },
-        );
+        let offset_at_time = offset_by_time(broker, topic.name(), queue_id, timestamp)?;
+        // Unless the reset is forced, it never skips messages.
+        let target = if is_forced {
+            offset_at_time
+        } else {
+            offset_at_time.min(committed)
+        };
+        targets.insert(queue(broker, topic, queue_id), target);
     }
+
     let members = broker
         .clients
         .consumers
@@ -173,29 +195,35 @@ fn through_the_clients(
             ),
         ));
     }
-    if let Some(old) = members
+    if let Some(outdated_member) = members
         .iter()
         .find(|member| member.version < VERSION_WITH_RESET)
     {
         return Err(RequestError::system_error(format!(
             "the client does not support this feature. version={}",
-            old.version
+            outdated_member.version
         )));
     }
-    let order = RemotingCommand::request(request_code::RESET_CONSUMER_CLIENT_OFFSET)
+
+    let reset_request = RemotingCommand::request(request_code::RESET_CONSUMER_CLIENT_OFFSET)
         .with_ext("topic", topic.name())
         .with_ext("group", group)
         .with_ext("timestamp", timestamp.to_string())
-        .with_ext("isForce", force.to_string());
+        .with_ext("isForce", is_forced.to_string());
     for member in members {
         if let Some(connection) = broker.clients.connections.get(member.connection_id) {
-            connection.oneway(order.clone().with_body(body_for(member.language, &targets)));
+            connection.oneway(
+                reset_request
+                    .clone()
+                    .with_body(body_for(member.language, &targets)),
+            );
         }
     }
     Ok(targets)
 }
 
-/// C++ clients expect a list, all others a map keyed by queues.
+/// Encodes the new offsets for a client. C++ clients expect a list, and all others a map keyed by
+/// queues.
 fn body_for(language: LanguageCode, targets: &ResetOffsetTable) -> Vec<u8> {
     if language == LanguageCode::Cpp {
         let entry = |(queue, offset): (&MessageQueue, &i64)| MessageQueueForC {
@@ -209,6 +237,7 @@ fn body_for(language: LanguageCode, targets: &ResetOffsetTable) -> Vec<u8> {
         };
         return json::to_vec(&body, MessageQueueJsonKeyStyle::Escaped);
     }
+
     json::to_vec(
         &ResetOffsetBody {
             offset_table: targets.clone(),
@@ -221,6 +250,7 @@ fn queue(broker: &BrokerState, topic: &Topic, queue_id: i32) -> MessageQueue {
     MessageQueue::new(topic.name(), broker.node.name(), queue_id)
 }
 
+/// Returns a queue's offset at `timestamp`, or its end if `timestamp` is negative.
 fn offset_by_time(
     broker: &BrokerState,
     topic: &str,

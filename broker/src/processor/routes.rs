@@ -48,8 +48,8 @@ pub(super) enum RequestCodeHandler {
     Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Blocking`, for functions that authorize what they decode or read.
     Authorizing(fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult),
-    /// Like `Authorizing`, and the broker may later send requests over the connection, whose id the
-    /// function gets.
+    /// Like `Authorizing`, for requests after which the broker may send its own requests over the
+    /// connection. The function gets the connection's id.
     Subscribing(fn(&Arc<BrokerState>, u64, &Principal, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Blocking`, for functions that need more of the broker than its state, for example the
     /// Raft group.
@@ -63,7 +63,8 @@ pub(super) struct RequestDispatchEntry {
     code: i32,
     pub(super) handler: RequestCodeHandler,
     pub(super) master_only: bool,
-    /// When another member forwards it to the master, in a group that elects its master.
+    /// When a member that is not the master forwards the request, in a group that elects its
+    /// master.
     pub(super) forward: Option<ForwardToMasterPolicy>,
     /// Whether a successful response promises that a topic or group exists or is deleted. Such a
     /// response waits until the change is on disk, or committed by a dledger group, and until the
@@ -128,9 +129,9 @@ impl RequestDispatchEntry {
 
     const fn relay(
         code: i32,
-        ask: fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture,
+        serve: fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture,
     ) -> Self {
-        Self::new(code, RequestCodeHandler::Relay(ask))
+        Self::new(code, RequestCodeHandler::Relay(serve))
     }
 
     const fn on_master(self) -> Self {
@@ -170,12 +171,15 @@ impl RequestDispatchEntry {
         BY_CODE.get(&code).copied()
     }
 
-    /// Refuses a change on a slave, because the next copy of the master's metadata would overwrite
-    /// it. The error names the master.
+    /// Rejects a `master_only` request on any other broker. On a slave, the next copy of the
+    /// master's metadata would overwrite the change. The error names the master.
     pub(super) fn check(&self, broker: &BrokerState) -> Result<(), RequestError> {
         let role = broker.node.role.current();
+        if !self.master_only {
+            return Ok(());
+        }
+
         match role.role {
-            _ if !self.master_only => Ok(()),
             ReplicaRole::Master => Ok(()),
             ReplicaRole::Slave => {
                 let master = role
@@ -647,20 +651,20 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::both(A::GET)),
 ];
 
-/// What the request with this code needs, if access control is on.
-pub(super) fn needs(request: i32) -> RequiredPermission {
-    match request {
-        _ if SERVED_DIRECTLY.contains(&request) => RequiredPermission::TYPED,
-        _ => RequestDispatchEntry::of(request)
-            .map_or(RequiredPermission::ACCOUNT, |route| route.permission),
+/// Returns the permission that a request with this code needs if access control is on.
+pub(super) fn needs(request_code: i32) -> RequiredPermission {
+    if SERVED_DIRECTLY.contains(&request_code) {
+        return RequiredPermission::TYPED;
     }
+    RequestDispatchEntry::of(request_code)
+        .map_or(RequiredPermission::ACCOUNT, |route| route.permission)
 }
 
 /// Whether other brokers or administrators send this request, and producers and consumers do not.
-pub(crate) fn is_server_request(request: i32) -> bool {
+pub(crate) fn is_server_request(request_code: i32) -> bool {
     // A slave that copies metadata begins with the topics.
-    request == code::GET_ALL_TOPIC_CONFIG
-        || RequestDispatchEntry::of(request)
+    request_code == code::GET_ALL_TOPIC_CONFIG
+        || RequestDispatchEntry::of(request_code)
             .is_some_and(|route| route.may_use_reserve() || route.permission.needs_super_user())
 }
 
@@ -679,12 +683,13 @@ pub const SERVED_DIRECTLY: [i32; 11] = [
     code::BATCH_ACK_MESSAGE,
 ];
 
-/// The codes of all rows.
+/// The request codes of all rows in the table of routes.
 pub fn served() -> impl Iterator<Item = i32> {
     ROUTES.iter().map(|route| route.code)
 }
 
-/// Codes that we know and answer 3 for now; docs/unsupported-requests.md lists them.
+/// Known request codes that get REQUEST_CODE_NOT_SUPPORTED (3) for now. They are listed in
+/// docs/unsupported-requests.md.
 pub const NOT_SERVED: &[(i32, &str)] = &[
     (200_056, "POP_ROLLBACK"),
     (354, "CHECK_ROCKSDB_CQ_WRITE_PROGRESS"),
@@ -713,9 +718,9 @@ mod tests {
     use crate::authorization::Authorizer;
     use crate::processor::{RemotingConnectionState, RequestDispatcher};
 
-    /// What the reference says about requests with accounts of `plain_acl.yml`: `T` a permission on
-    /// the topic is needed, `G` one on the group, nothing a valid signature. All others are only
-    /// for administrators.
+    /// The permissions that the reference documents for accounts of `plain_acl.yml`. `T` means a
+    /// permission on the topic, `G` one on the group, and an empty string just a valid signature.
+    /// All other requests are only for administrators.
     const NEEDED: &[(i32, &str)] = &[
         (code::SEND_MESSAGE, "T"),
         (code::SEND_MESSAGE_V2, "T"),
@@ -797,8 +802,8 @@ mod tests {
             ))
     }
 
-    /// A broker behind a guard. Requests with a type are served, because their handlers authorize
-    /// them; of the others only the check runs.
+    /// A broker with access control. Typed requests are served, because their handlers authorize
+    /// them. For other requests, only the permission check runs.
     struct GuardedBroker {
         dispatcher: Arc<RequestDispatcher>,
         address: String,
@@ -871,8 +876,8 @@ mod tests {
             all.iter().map(|count| count.load(Ordering::Relaxed)).sum()
         }
 
-        /// Whether a request is served, from a user with this password; without a name it is not
-        /// signed.
+        /// Whether a request from `user` with this password is allowed. If `user` is empty, the
+        /// request is not signed.
         async fn decide(&self, user: &str, password: &str, mut command: RemotingCommand) -> bool {
             let is_typed = needs(command.code).is_typed();
             if is_typed {
@@ -890,7 +895,7 @@ mod tests {
             let before = self.refusals();
             let mut local = RemotingConnectionState::default();
 
-            // The second decision may use what was remembered of the first.
+            // Decide twice, because the second decision may use the cached result of the first.
             for _ in 0..2 {
                 if is_typed {
                     let limit = std::time::Duration::from_mins(1);
@@ -934,7 +939,8 @@ mod tests {
         }
     }
 
-    /// A request that cannot be decoded is refused before it is authorized.
+    /// Adds the required fields, because a request that cannot be decoded is rejected before it is
+    /// authorized.
     fn with_required_fields(mut request: RemotingCommand) -> RemotingCommand {
         let group = request.ext("consumerGroup").unwrap_or("own").to_owned();
         let fields = "e queueId offset extraInfo maxMsgNums invisibleTime pollTime bornTime initMode \
@@ -952,10 +958,12 @@ mod tests {
         request
     }
 
-    /// Apache's 5.3.3 broker serves these requests to every user who has signed in. Its
-    /// documentation does not say so, and some of them change the broker or show everything. This
-    /// is what ours needs: `T`, `G` and `C` one of the actions on the topic, the group or the
-    /// cluster; `S` a super user.
+    /// Requests for which this broker is stricter than Apache's 5.3.3, with the permission that it
+    /// needs.
+    ///
+    /// Apache's broker serves them to every authenticated user. Its documentation does not say so,
+    /// and some of them change the broker or reveal everything. `T`, `G` and `C` mean one of the
+    /// listed actions on the topic, the group or the cluster, and `S` means a super user.
     const STRICTER: &[(i32, &str, &str)] = &[
         (code::UPDATE_AND_CREATE_TOPIC_LIST, "T", "Create"),
         (code::UPDATE_AND_CREATE_STATIC_TOPIC, "T", "Create"),
@@ -991,12 +999,13 @@ mod tests {
         (code::SET_COMMITLOG_READ_MODE, "C", "Update"),
         (code::BATCH_ACK_MESSAGE, "TG", "Sub"),
         (code::QUERY_ASSIGNMENT, "TG", "Sub"),
-        // Upstream needs `Update` on the cluster. It names an address to which the broker signs in.
+        // Upstream needs only `Update` on the cluster, but the request names an address that the
+        // broker then signs in to.
         (code::EXCHANGE_BROKER_HA_INFO, "S", ""),
     ];
 
-    /// Apache's 5.3.3 asks for `Get` alone, so its consumers cannot start with `Sub`. Later versions
-    /// accept both.
+    /// Requests for which this broker is more lenient than Apache's 5.3.3. That version accepts
+    /// only `Get`, so its consumers cannot start with `Sub` alone. Later versions accept both.
     const MORE_LENIENT: &[(i32, &str, &str)] = &[
         (code::SEARCH_OFFSET_BY_TIMESTAMP, "T", "Sub,Get"),
         (code::GET_MAX_OFFSET, "T", "Sub,Get"),
@@ -1004,7 +1013,8 @@ mod tests {
         (code::GET_EARLIEST_MSG_STORETIME, "T", "Sub,Get"),
     ];
 
-    /// The row of a request that needs this.
+    /// Formats the table row of a request that needs one of `actions` on the resource kinds in
+    /// `on`.
     fn row_of(request: i32, on: &str, actions: &str) -> String {
         let topic = on.contains('T');
         let group = on.contains('G');
@@ -1025,7 +1035,7 @@ mod tests {
         requests::row(request, &[&by_name[..], &by_action].concat())
     }
 
-    /// `cargo test --test clients replication` compares the table with Apache's broker.
+    /// `cargo test --workspace --test clients replication` compares the table with Apache's broker.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn users_may_do_what_upstream_allows_with_named_exceptions() {
         let recorded = include_str!("../../tests/upstream/decisions-5.3.3.txt");
@@ -1161,8 +1171,8 @@ mod tests {
         broker.running.shutdown().await;
     }
 
-    /// The requests of stock producers: plain, batch and transactional messages, traces, replies and
-    /// recalls. Calls of gRPC clients are authorized as these requests, too.
+    /// The requests of stock producers: plain, batch and transactional messages, traces, replies
+    /// and recalls. Calls of gRPC clients are authorized as these requests, too.
     const SENT_BY_PRODUCERS: &[i32] = &[
         code::SEND_MESSAGE,
         code::SEND_MESSAGE_V2,
@@ -1181,7 +1191,8 @@ mod tests {
         code::GET_EARLIEST_MSG_STORETIME,
     ];
 
-    /// The other requests of stock consumers: push, pull, lite pull, pop, ordered and broadcasting ones.
+    /// The other requests of stock consumers: push, pull, lite pull, pop, ordered and broadcasting
+    /// ones.
     const SENT_BY_CONSUMERS: &[i32] = &[
         code::HEART_BEAT,
         code::UNREGISTER_CLIENT,
@@ -1251,7 +1262,7 @@ mod tests {
 
         let of_consumers = [SENT_BY_CONSUMERS, POSITION_QUERIES].concat();
         for request in served().chain(SERVED_DIRECTLY) {
-            // Their lists are empty in this form, so they change nothing.
+            // These requests have empty lists here, so they change nothing.
             let names_nothing = matches!(
                 request,
                 code::UPDATE_AND_CREATE_TOPIC_LIST

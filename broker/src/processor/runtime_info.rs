@@ -6,11 +6,13 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_core::node::metrics::LatencyHistogram;
 use protocol::body::KVTable;
 use protocol::health::HEALTH_REPORT_FIELD;
 use protocol::{RemotingCommand, VERSION};
+use store::StoreStats;
 
 use super::handler::{RequestHandlerResult, ok_json};
 use crate::context::BrokerContext;
@@ -59,181 +61,179 @@ pub(crate) fn get_broker_runtime_info(
     Ok(ok_json(&KVTable { table })?.with_ext(HEALTH_REPORT_FIELD, report))
 }
 
+/// The statistics, by the keys that tools read.
+#[derive(Default)]
+struct RuntimeTable(BTreeMap<String, String>);
+
+impl RuntimeTable {
+    fn put(&mut self, key: &str, value: impl ToString) {
+        self.0.insert(key.to_owned(), value.to_string());
+    }
+}
+
+/// Collects all statistics.
 fn table(context: &BrokerContext) -> BTreeMap<String, String> {
     let broker = &context.state;
-    let mut table = BTreeMap::new();
-    let mut put = |key: &str, value: String| {
-        table.insert(key.to_owned(), value);
-    };
-    let stats = &broker.node.stats;
-    let store = &broker.store;
     let store_stats = broker.store.stats();
+    let mut table = RuntimeTable::default();
+
     for key in ZEROS {
-        put(key, "0".to_owned());
+        table.put(key, "0");
     }
     for (key, capacity) in CAPACITIES {
-        put(key, capacity.to_owned());
+        table.put(key, capacity);
     }
-    let (seconds, messages) = broker.timers.delivery_lag();
-    put("timerReadBehind", seconds.to_string());
-    put("timerOffsetBehind", messages.to_string());
-    put("timerEnqueueTps", "0.0".to_owned());
-    put("timerDequeueTps", "0.0".to_owned());
 
-    put("bootTimestamp", store_stats.boot_timestamp.to_string());
-    put(
-        "runtime",
-        runtime_text(
-            broker
-                .node
-                .clock
-                .monotonic()
-                .saturating_sub(broker.node.booted_at),
-        ),
-    );
-    put("brokerVersion", VERSION.to_string());
-    put("brokerVersionDesc", VERSION_DESC.to_owned());
-    if let Some(pod) = broker_core::node::settings::own_pod() {
-        put("podName", pod);
+    let (lag_seconds, lag_messages) = broker.timers.delivery_lag();
+    table.put("timerReadBehind", lag_seconds);
+    table.put("timerOffsetBehind", lag_messages);
+    table.put("timerEnqueueTps", "0.0");
+    table.put("timerDequeueTps", "0.0");
+
+    table.put("bootTimestamp", store_stats.boot_timestamp);
+    add_broker_status(&mut table, context);
+    add_traffic(&mut table, broker);
+    add_storage(&mut table, broker, &store_stats);
+
+    for (level, delivered_offset, max_offset) in broker.schedule.progress() {
+        table.put(
+            &format!("scheduleMessageOffset_{level}"),
+            format!("{delivered_offset},{max_offset}"),
+        );
     }
-    // Our own key. The two above name the upstream release whose features are served.
-    put("rocketClusterVersion", env!("CARGO_PKG_VERSION").to_owned());
+    table.0
+}
+
+/// Adds the broker's uptime, version, role, readiness and open transactions.
+fn add_broker_status(table: &mut RuntimeTable, context: &BrokerContext) {
+    let broker = &context.state;
+    let now = broker.node.clock.monotonic();
+    table.put(
+        "runtime",
+        runtime_text(now.saturating_sub(broker.node.booted_at)),
+    );
+
+    // These keys name the upstream release whose features this broker serves.
+    table.put("brokerVersion", VERSION);
+    table.put("brokerVersionDesc", VERSION_DESC);
+
+    // Our own keys.
+    if let Some(pod) = broker_core::node::settings::own_pod() {
+        table.put("podName", pod);
+    }
+    table.put("rocketClusterVersion", env!("CARGO_PKG_VERSION"));
+
     let is_active = broker.node.is_master() || broker.acting_master.is_acting();
-    put("brokerActive", is_active.to_string());
+    table.put("brokerActive", is_active);
 
     // Our own key: the text of `/readyz`, for tools that cannot reach the HTTP port.
     if let Err(reason) = context.ready() {
-        put("notReady", reason.to_string());
+        table.put("notReady", reason);
     }
     if let Some(group) = context.dledger.get() {
         for (key, text) in group.runtime_rows() {
-            put(key, text);
+            table.put(key, text);
         }
     }
 
     // Our own key. The offsets of the half topic give only an upper bound.
-    let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
-    put(
-        "openTransactions",
-        broker.half_messages.count(half_end).to_string(),
-    );
+    let half_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+    table.put("openTransactions", broker.half_messages.count(half_end));
+}
 
-    put("putTps", stats.put_tps().to_string());
-    put("getFoundTps", stats.get_found_tps().to_string());
-    put("getMissTps", stats.get_miss_tps().to_string());
-    put("getTotalTps", stats.get_total_tps().to_string());
+/// Adds the rates, totals and latencies of storing and reading messages.
+fn add_traffic(table: &mut RuntimeTable, broker: &BrokerState) {
+    let stats = &broker.node.stats;
+    table.put("putTps", stats.put_tps());
+    table.put("getFoundTps", stats.get_found_tps());
+    table.put("getMissTps", stats.get_miss_tps());
+    table.put("getTotalTps", stats.get_total_tps());
     // 5.x tools read the first spelling; 4.9 tools read the second and fail without it.
-    put("getTransferredTps", stats.get_transferred_tps().to_string());
-    put("getTransferedTps", stats.get_transferred_tps().to_string());
+    table.put("getTransferredTps", stats.get_transferred_tps());
+    table.put("getTransferedTps", stats.get_transferred_tps());
 
-    let times = stats.put_total();
-    let bytes = stats.put_size_total();
-    put("putMessageTimesTotal", times.to_string());
-    put("putMessageSizeTotal", bytes.to_string());
-    put(
-        "putMessageAverageSize",
-        format!(
-            "{:?}",
-            if times > 0 {
-                bytes as f64 / times as f64
-            } else {
-                0.0
-            }
-        ),
-    );
-    let failed_sends = broker.node.metrics.failed_sends.by_status();
-    let failed_sends: u64 = failed_sends.map(|(_, count)| count).sum();
-    put("putMessageFailedTimes", failed_sends.to_string());
+    let put_count = stats.put_total();
+    let put_bytes = stats.put_size_total();
+    let average_size = if put_count > 0 {
+        put_bytes as f64 / put_count as f64
+    } else {
+        0.0
+    };
+    table.put("putMessageTimesTotal", put_count);
+    table.put("putMessageSizeTotal", put_bytes);
+    table.put("putMessageAverageSize", format!("{average_size:?}"));
+
+    let failures_by_status = broker.node.metrics.failed_sends.by_status();
+    let failure_count: u64 = failures_by_status.map(|(_, count)| count).sum();
+    table.put("putMessageFailedTimes", failure_count);
+
     let latency = &broker.node.metrics.put_latency;
-    put("putMessageEntireTimeMax", latency.max_ms().to_string());
-    put("putMessageDistributeTime", put_time_distribution(latency));
-    put("putLatency99", format!("{:.2}", latency.quantile_ms(0.99)));
-    put(
+    table.put("putMessageEntireTimeMax", latency.max_ms());
+    table.put("putMessageDistributeTime", put_time_distribution(latency));
+    table.put("putLatency99", format!("{:.2}", latency.quantile_ms(0.99)));
+    table.put(
         "putLatency999",
         format!("{:.2}", latency.quantile_ms(0.999)),
     );
-    put(
-        "getMessageEntireTimeMax",
-        stats.get_time_max_ms().to_string(),
-    );
+    table.put("getMessageEntireTimeMax", stats.get_time_max_ms());
 
-    let midnight_totals = stats.midnight_totals();
-    put(
+    let totals = stats.midnight_totals();
+    table.put(
         "msgPutTotalYesterdayMorning",
-        midnight_totals.put_total_yesterday_morning.to_string(),
+        totals.put_total_yesterday_morning,
     );
-    put(
-        "msgPutTotalTodayMorning",
-        midnight_totals.put_total_today_morning.to_string(),
-    );
-    put("msgPutTotalTodayNow", times.to_string());
-    put(
+    table.put("msgPutTotalTodayMorning", totals.put_total_today_morning);
+    table.put("msgPutTotalTodayNow", put_count);
+    table.put(
         "msgGetTotalYesterdayMorning",
-        midnight_totals.get_total_yesterday_morning.to_string(),
+        totals.get_total_yesterday_morning,
     );
-    put(
-        "msgGetTotalTodayMorning",
-        midnight_totals.get_total_today_morning.to_string(),
-    );
-    put("msgGetTotalTodayNow", stats.get_total().to_string());
+    table.put("msgGetTotalTodayMorning", totals.get_total_today_morning);
+    table.put("msgGetTotalTodayNow", stats.get_total());
+}
 
+/// Adds the disk usage, the range of the commit log, and the store's backlogs.
+fn add_storage(table: &mut RuntimeTable, broker: &BrokerState, store_stats: &StoreStats) {
+    let commit_log_dir = broker.node.settings.commit_log_dir();
     let commit_log_ratio = format!("{:.2}", store_stats.commit_log_disk_ratio);
-    put(
-        &format!(
-            "commitLogDiskRatio_{}",
-            broker.node.settings.commit_log_dir().display()
-        ),
-        commit_log_ratio.clone(),
+    table.put(
+        &format!("commitLogDiskRatio_{}", commit_log_dir.display()),
+        commit_log_ratio.as_str(),
     );
-    put("commitLogDiskRatio", commit_log_ratio);
-    put(
+    table.put("commitLogDiskRatio", commit_log_ratio);
+    table.put(
         "consumeQueueDiskRatio",
         format!("{:.2}", store_stats.consume_queue_disk_ratio),
     );
-    put(
+
+    let total_space = byte_text(store_stats.disk_total_bytes);
+    let free_space = byte_text(store_stats.disk_free_bytes);
+    table.put(
         "commitLogDirCapacity",
-        format!(
-            "Total : {}, Free : {}.",
-            byte_text(store_stats.disk_total_bytes),
-            byte_text(store_stats.disk_free_bytes)
-        ),
+        format!("Total : {total_space}, Free : {free_space}."),
     );
-    let min = store.min_phy_offset();
-    let max = store.confirm_offset();
-    put(
-        "commitLogMinOffset",
-        if max == 0 {
-            "-1".to_owned()
-        } else {
-            min.to_string()
-        },
-    );
-    put("commitLogMaxOffset", max.to_string());
-    // The other figures matter most when the disk fails, so only this one is left out.
-    if let Ok(time) = store.earliest_message_time() {
-        put("earliestMessageTimeStamp", time.to_string());
+
+    let min_offset = broker.store.min_phy_offset();
+    let max_offset = broker.store.confirm_offset();
+    if max_offset == 0 {
+        table.put("commitLogMinOffset", "-1");
+    } else {
+        table.put("commitLogMinOffset", min_offset);
     }
-    put(
-        "dispatchBehindBytes",
-        store_stats.dispatch_behind_bytes.to_string(),
-    );
-    put(
-        "remainTransientStoreBufferNumbs",
-        NO_TRANSIENT_POOL.to_owned(),
-    );
-    put("remainHowManyDataToCommit", byte_text(0));
-    put(
+    table.put("commitLogMaxOffset", max_offset);
+
+    // If the disk fails, omit only this key, because that is when the other statistics matter most.
+    if let Ok(time) = broker.store.earliest_message_time() {
+        table.put("earliestMessageTimeStamp", time);
+    }
+
+    table.put("dispatchBehindBytes", store_stats.dispatch_behind_bytes);
+    table.put("remainTransientStoreBufferNumbs", NO_TRANSIENT_POOL);
+    table.put("remainHowManyDataToCommit", byte_text(0));
+    table.put(
         "remainHowManyDataToFlush",
         byte_text(store_stats.unflushed_bytes),
     );
-
-    for (level, delivered, max) in broker.schedule.progress() {
-        put(
-            &format!("scheduleMessageOffset_{level}"),
-            format!("{delivered},{max}"),
-        );
-    }
-    table
 }
 
 /// Upstream's classes for the duration of a put, with their upper limits in microseconds
@@ -265,7 +265,7 @@ fn put_time_distribution(latency: &LatencyHistogram) -> String {
     out
 }
 
-/// `[ 0 days, 1 hours, 2 minutes, 3 seconds ]`.
+/// Formats an uptime as `[ 0 days, 1 hours, 2 minutes, 3 seconds ]`.
 fn runtime_text(time: Duration) -> String {
     let seconds = time.as_secs();
     let days = seconds / 86_400;
@@ -277,7 +277,8 @@ fn runtime_text(time: Duration) -> String {
     )
 }
 
-/// `0 B`, `252.0 GiB` (upstream `UtilAll.humanReadableByteCount` with binary units).
+/// Formats a size as `0 B` or `252.0 GiB` (upstream `UtilAll.humanReadableByteCount` with binary
+/// units).
 fn byte_text(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     if bytes < 1024 {

@@ -31,26 +31,32 @@ pub(crate) fn consumer_send_msg_back(
 }
 
 fn parse(request: &RemotingCommand) -> Result<SendBackRequest, RequestError> {
-    let max_reconsume_times = request.optional_number("maxReconsumeTimes")?;
+    let requested_limit = request.optional_number("maxReconsumeTimes")?;
+    let max_reconsume_times = if request.version >= VERSION_WITH_MAX_RECONSUME_TIMES {
+        requested_limit
+    } else {
+        None
+    };
+
     Ok(SendBackRequest {
         group: request.text("group")?.to_owned(),
         phy_offset: request.number("offset")?,
         delay_level: request.number_or("delayLevel", 0)?,
-        max_reconsume_times: max_reconsume_times
-            .filter(|_| request.version >= VERSION_WITH_MAX_RECONSUME_TIMES),
+        max_reconsume_times,
         unit_mode: request.flag("unitMode"),
     })
 }
 
 /// Which refusals of a request are sent to its client.
 ///
-/// Go's client takes every response to a send-back for a success, and commits the message's offset
-/// (`pushConsumer.sendMessageBack`). Without a response, every client keeps the message and retries.
-/// So a send-back that has failed is normally not answered.
+/// Go's client treats every response to a send-back as a success, and commits the message's offset
+/// (`pushConsumer.sendMessageBack`). Without a response, every client keeps the message and
+/// retries. So a failed send-back normally gets no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RefusalPolicy {
     All,
-    /// A missing permission does not pass with time, so the application should learn of it.
+    /// Only permission errors are sent. Retrying does not resolve them, so the application should
+    /// see them.
     OnlyDenials,
     None,
 }
@@ -73,8 +79,9 @@ impl RefusalPolicy {
     /// Like [`Self::of`], for a request whose connection is known.
     ///
     /// Java's client checks the response, and closes its connection after a timeout
-    /// (`NettyRemotingClient.invokeSync`). A member would leave its group with that connection and
-    /// stop consuming, so it gets all refusals.
+    /// (`NettyRemotingClient.invokeSync`). If that connection is a member of the consumer group,
+    /// the consumer would leave the group and stop consuming. So such a connection gets all
+    /// refusals.
     pub(super) fn of_connection(
         broker: &BrokerState,
         connection: &Connection,
@@ -107,8 +114,8 @@ impl RefusalPolicy {
     }
 }
 
-/// Clients retry, so this logs only the 1st, 2nd, 4th and so on, and then one in
-/// [`REFUSALS_PER_LOG_LINE`].
+/// Logs a refusal that is not sent. Clients retry, so only the 1st, 2nd, 4th and so on are logged,
+/// and then one in [`REFUSALS_PER_LOG_LINE`].
 fn log_unanswered(refusal: &RemotingCommand) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed) + 1;

@@ -46,20 +46,22 @@ pub(super) fn send(
         .topics
         .take()
         .unwrap_or_else(|| broker.metadata.topics.snapshot());
+
     let epoch = broker.pending_send_acks.epoch();
-    let putter = MessageAppender {
+    let appender = MessageAppender {
         broker,
         config: &config,
         topics: &table,
     };
+
     let mut logical_queue = None;
-    let stored = SendHeader::parse(&request.header)
+    let result = SendHeader::parse(&request.header)
         .map_err(|error| SendNotAppendedReason::Refused(RequestError::from(error)))
         .and_then(|mut header| {
             if table.has_static_topics() {
                 logical_queue = translate_send(&table, request, &mut header)?;
             }
-            let sent = principal.authorize(ProducerSendRequest {
+            let send_request = principal.authorize(ProducerSendRequest {
                 request_code: request.header.code,
                 header: &header,
                 body: request.body,
@@ -69,44 +71,48 @@ pub(super) fn send(
                 quota_permits: &local.quota_permits,
                 throttle_mode: local.throttled_sends.mode(request.header.is_oneway()),
             })?;
-            putter.put(&mut local.put_buffers, &sent)
+            appender.put(&mut local.put_buffers, &send_request)
         });
-    let mut created = false;
-    match stored {
+
+    let mut has_created_topic = false;
+    match result {
         Ok(mut stored) => {
             stored.queue_id = logical_queue.unwrap_or(stored.queue_id);
-            created = matches!(stored.topic, ResolvedTopic::Made(_));
+            has_created_topic = matches!(stored.topic, ResolvedTopic::Made(_));
             local.needs_commit_log_write = true;
             if !request.header.is_oneway() {
                 queue_ack(local, request, stored, epoch);
             }
         }
-        // Settings and topics are not kept, because they may change during the wait.
+        // The cached configuration and topics are dropped, because they may change during the wait.
         Err(SendNotAppendedReason::Deferred(delay)) => {
             return local
                 .throttled_sends
                 .defer(broker, connection, request, delay);
         }
-        Err(SendNotAppendedReason::Refused(refused)) => {
-            if refused.is_not_master
+        Err(SendNotAppendedReason::Refused(refusal)) => {
+            // During a master election, hold the request instead of rejecting it.
+            if refusal.is_not_master
                 && broker.node.elects_master()
                 && !broker.clients.forwarding.is_last_master()
                 && let Some(delay) = local.forwarder.hold(broker)
             {
                 return connection.defer_request(delay);
             }
-            broker.node.metrics.failed_sends.record(refused.code);
-            refused.write_send(broker, request, out);
+
+            broker.node.metrics.failed_sends.record(refusal.code);
+            refusal.write_send(broker, request, out);
         }
     }
+
     local.config = Some(config);
     // If this call created a topic, the next request must take a new snapshot, which contains it.
-    if !created {
+    if !has_created_topic {
         local.topics = Some(table);
     }
 }
 
-/// Keeps the response of a stored message until the message is as durable as its level requires.
+/// Queues the response to a stored message until the message is as durable as its level requires.
 fn queue_ack(
     local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
@@ -122,6 +128,7 @@ fn queue_ack(
         }
         None => SendAckPayload::Message,
     };
+
     let pending = PendingSendAck {
         level: stored.ack_level,
         ack: SendAck {
@@ -138,6 +145,7 @@ fn queue_ack(
             ack_epoch_at_append: ack_epoch,
         },
     };
+
     if stored.was_topic_known_to_namesrv {
         local.pending_acks.push(pending);
     } else {
@@ -158,6 +166,7 @@ pub(super) fn finish(
     if !std::mem::take(&mut local.needs_commit_log_write) {
         return;
     }
+
     if std::mem::take(&mut local.has_deferred_responses) {
         let broker = &context.state;
         for (PendingSendAck { level, ack }, topic) in local.acks_awaiting_topic_route.drain(..) {
@@ -170,6 +179,7 @@ pub(super) fn finish(
             out,
         );
     }
+
     context
         .group_commit
         .enqueue(connection, &mut local.pending_acks);
@@ -191,19 +201,23 @@ fn respond_when_registered(
             Some(topic_end) => response.end_phy_offset = response.end_phy_offset.max(topic_end),
             None => response.response_code = response_code::FLUSH_DISK_TIMEOUT,
         }
-        let reached = || broker.reached(level);
-        if let Some(response) = broker
-            .pending_send_acks
-            .wait(level, &connection, response, reached)
+
+        // If the log is already far enough, respond here. Otherwise the table of pending
+        // acknowledgements keeps the response.
+        let reached_offset = || broker.reached(level);
+        if let Some(response) =
+            broker
+                .pending_send_acks
+                .wait(level, &connection, response, reached_offset)
         {
             let mut out = BytesMut::new();
-            let ids = &mut String::new();
+            let id_buffer = &mut String::new();
             broker.pending_send_acks.encoder().write(
                 &mut out,
                 &response,
                 response.response_code,
                 None,
-                ids,
+                id_buffer,
             );
             connection.send_encoded(&out);
             let latency = response.received_at.elapsed();

@@ -25,24 +25,25 @@ pub(crate) fn get_all_consumer_offset(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     knows_offsets(broker)?;
-    let Some(after) = request.ext(OFFSETS_AFTER_FIELD) else {
+    let Some(after_key) = request.ext(OFFSETS_AFTER_FIELD) else {
         return ok_text(broker.metadata.offsets.encode());
     };
-    // Read before the offsets.
+
+    // The position must be read before the offsets.
     let position = broker.state_log.read_phy_offset().to_string();
-    let (text, last) = broker
+    let (text, last_key) = broker
         .metadata
         .offsets
-        .encode_after(after, OFFSET_PAGE_BYTES);
+        .encode_after(after_key, OFFSET_PAGE_BYTES);
     let response = ok_text(text)?.with_ext(metadata_sync::STATE_LOG_POSITION, position);
-    Ok(match last {
-        Some(last) => response.with_ext(OFFSETS_AFTER_FIELD, last),
+    Ok(match last_key {
+        Some(last_key) => response.with_ext(OFFSETS_AFTER_FIELD, last_key),
         None => response,
     })
 }
 
-/// GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for the position below which all delivered
-/// messages lie.
+/// GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for a log position that is past all delivered
+/// messages.
 pub(crate) fn get_all_delay_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -51,9 +52,9 @@ pub(crate) fn get_all_delay_offset(
     if request.ext(metadata_sync::DELIVERED_BELOW).is_none() {
         return Ok(response);
     }
-    // Must be read after the offsets.
-    let below = broker.store.confirm_offset().to_string();
-    Ok(response.with_ext(metadata_sync::DELIVERED_BELOW, below))
+    // The position must be read after the offsets.
+    let delivered_below = broker.store.confirm_offset().to_string();
+    Ok(response.with_ext(metadata_sync::DELIVERED_BELOW, delivered_below))
 }
 
 /// GET_TIMER_CHECK_POINT (60): the progress of the delivery of timer messages.
@@ -86,9 +87,9 @@ pub(crate) fn get_all_message_request_mode(
     ok_json(&broker.metadata.request_modes.wrapper())
 }
 
-/// NOTIFY_MIN_BROKER_ID_CHANGE (905): the smallest broker id of the group changed. This broker asks
-/// the name servers at once who the master is; what follows from that is decided in
-/// `acting_master`.
+/// NOTIFY_MIN_BROKER_ID_CHANGE (905): the smallest broker id of the group has changed. This broker
+/// registers immediately, to learn from the name servers who the master is. `acting_master` then
+/// decides how to react.
 pub(crate) fn notify_min_broker_id_change(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -112,13 +113,13 @@ pub(crate) fn get_failover_status(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let fixed = || {
+    let no_controller = || {
         RequestError::new(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
             NO_CONTROLLER_MODE,
         )
     };
-    ok_json(&ha::member_status(broker).ok_or_else(fixed)?)
+    ok_json(&ha::member_status(broker).ok_or_else(no_controller)?)
 }
 
 /// GET_BROKER_EPOCH_CACHE (1007).
@@ -126,6 +127,6 @@ pub(crate) fn get_epoch_cache(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let fixed = || RequestError::system_error(NO_CONTROLLER_MODE);
-    ok_json(&ha::epoch_cache(broker).ok_or_else(fixed)?)
+    let no_controller = || RequestError::system_error(NO_CONTROLLER_MODE);
+    ok_json(&ha::epoch_cache(broker).ok_or_else(no_controller)?)
 }

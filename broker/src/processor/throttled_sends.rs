@@ -1,10 +1,10 @@
-//! The sends of one remoting connection that wait for a quota. Oneway sends also wait here while the
-//! group has no master.
+//! The sends of one remoting connection that wait for a quota. Oneway sends also wait here while
+//! the group has no master.
 //!
-//! They are set aside, so that the connection's other requests are served meanwhile. Each topic has
-//! a queue of its own, and a new send joins it before anything else is decided, which keeps the
-//! order also through a change of the quota or of the master. Only the first send of a queue is
-//! charged. So a client cannot take the turns of others, and a refused send costs nothing.
+//! They are set aside, so that the connection's other requests are served in the meantime. Each
+//! topic has its own queue, and a new send joins it before any other check. This preserves the
+//! order even if the quota or the master changes. Only the first send of a queue is charged to the
+//! quota, so a client cannot take other clients' turns, and a rejected send costs nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,18 +27,19 @@ use super::{
 };
 use crate::send::quotas::{MAX_THROTTLED_BYTES, SendThrottleMode, refuse_waiting_send};
 
-/// How late a send that was charged may still be stored, for example after a change of the master.
+/// How long past [`MAX_DELAY`] a send that was already charged may still be stored, for example
+/// after a master change.
 const MAX_LATENESS: Duration = Duration::from_millis(250);
-/// What a queued send takes besides its frame.
+/// The memory that a queued send takes in addition to its frame.
 const SEND_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Default)]
 pub(super) struct ThrottledSends {
     by_topic: BTreeMap<Box<str>, ThrottledSendQueue>,
     bytes: usize,
-    /// Set as long as a queue is not empty.
+    /// When [`resume`] must be called next. It is set as long as any queue has a send.
     due_at: Option<Instant>,
-    /// Of the request that is being served.
+    /// The throttling state of the request that is being served.
     current: SendAttempt,
 }
 
@@ -51,9 +52,9 @@ struct SendAttempt {
 
 struct ThrottledSendQueue {
     sends: VecDeque<ThrottledSend>,
-    /// Those that are not oneway.
+    /// The number of queued sends that are not oneway, and can therefore be rejected.
     refusable_count: usize,
-    /// When the first one is served again.
+    /// When the first send of the queue is retried.
     resume_at: Instant,
 }
 
@@ -62,7 +63,7 @@ struct ThrottledSend {
     queued_at: Instant,
     is_oneway: bool,
     is_charged: bool,
-    /// Its own [`RemotingConnectionState::delayed_refusal`].
+    /// This send's [`RemotingConnectionState::delayed_refusal`], kept here while it waits.
     delayed_refusal: Option<Box<RequestError>>,
     _memory: MemoryReservation,
 }
@@ -88,25 +89,42 @@ impl ThrottledSend {
 impl ThrottledSendQueue {
     /// The index and the deadline of the next send that can expire.
     fn next_expiry(&self) -> Option<(usize, Instant)> {
-        let refusable = self
+        let (index, send) = self
             .sends
             .iter()
             .enumerate()
-            .filter(|(_, send)| !send.is_oneway);
-        let mut refusable = refusable.take(self.refusable_count);
-        let (index, send) = refusable.find(|(_, send)| !send.is_charged)?;
+            .filter(|(_, send)| !send.is_oneway)
+            .take(self.refusable_count)
+            .find(|(_, send)| !send.is_charged)?;
         Some((index, send.queued_at + MAX_DELAY))
     }
 
     fn due_at(&self) -> Instant {
         let expiry = self.next_expiry();
-        expiry.map_or(self.resume_at, |(_, at)| at.min(self.resume_at))
+        expiry.map_or(self.resume_at, |(_, deadline)| deadline.min(self.resume_at))
     }
 
     fn remove(&mut self, index: usize) -> Option<ThrottledSend> {
         let send = self.sends.remove(index)?;
         self.refusable_count -= usize::from(!send.is_oneway);
         Some(send)
+    }
+
+    /// Drops all sends that are not oneway. Returns the number of bytes freed.
+    fn drop_refusable(&mut self) -> usize {
+        if self.refusable_count == 0 {
+            return 0;
+        }
+
+        self.refusable_count = 0;
+        let mut freed_bytes = 0;
+        self.sends.retain(|send| {
+            if !send.is_oneway {
+                freed_bytes += send.weight();
+            }
+            send.is_oneway
+        });
+        freed_bytes
     }
 }
 
@@ -137,7 +155,8 @@ impl ThrottledSends {
         self.due_at.is_none() && !self.current.is_charged
     }
 
-    /// Queues a request if it is a send to a topic for which others wait, and serves it otherwise.
+    /// Queues a request if it is a send to a topic that already has waiting sends, and serves it
+    /// otherwise.
     #[cold]
     pub(super) fn queue_behind(
         dispatcher: &RequestDispatcher,
@@ -147,23 +166,34 @@ impl ThrottledSends {
         out: &mut BytesMut,
     ) {
         let broker = &dispatcher.broker_context.state;
-        let own = &mut local.throttled_sends;
+        let throttled_sends = &mut local.throttled_sends;
+
         let header = is_send(request.header.code).then(|| SendHeader::parse(&request.header).ok());
         let topic = header.flatten().and_then(|header| {
             let namespace = namespace::of_request(&dispatcher.broker_context, &request).ok()?;
-            let qualified = namespace.map(|own| own.qualify_topic(&header.topic, None).into());
-            Some(qualified.unwrap_or(header.topic))
+            Some(match namespace {
+                Some(namespace) => namespace.qualify_topic(&header.topic, None).into(),
+                None => header.topic,
+            })
         });
-        let Some(topic) = topic.filter(|topic| own.by_topic.contains_key(&**topic)) else {
-            let was_charged = own.current.is_charged;
+
+        let Some(topic) = topic.filter(|topic| throttled_sends.by_topic.contains_key(&**topic))
+        else {
+            let was_charged = throttled_sends.current.is_charged;
             dispatcher.serve(connection, local, request, out);
-            // The charge was for this request, which had blocked the connection.
-            local.throttled_sends.current.is_charged &= !was_charged;
+            // The charge belonged to this request, which had blocked the connection. Clear it.
+            if was_charged {
+                local.throttled_sends.current.is_charged = false;
+            }
             return;
         };
-        if own.push(broker, connection, &topic, &request, None) {
+
+        if throttled_sends.push(broker, connection, &topic, &request, None) {
             return;
         }
+
+        // There is no room in the queue. A oneway send cannot be rejected, so it blocks the
+        // connection.
         if request.header.is_oneway() {
             connection.defer_request(BACKPRESSURE_PAUSE);
         } else {
@@ -171,8 +201,8 @@ impl ThrottledSends {
         }
     }
 
-    /// Lets the send that is being served, and has been charged, wait for `delay`. If there is no
-    /// room for it, it blocks its connection instead.
+    /// Makes the current send, which has been charged, wait for `delay`. If there is no room to
+    /// queue it, it blocks its connection instead.
     #[cold]
     pub(super) fn defer(
         &mut self,
@@ -191,7 +221,8 @@ impl ThrottledSends {
         connection.defer_request(delay);
     }
 
-    /// `delay` is set for a send that was charged. Returns false if there is no room.
+    /// Adds a send to its topic's queue. `delay` is set if the send was already charged. Returns
+    /// false if there is no room.
     fn push(
         &mut self,
         broker: &BrokerState,
@@ -203,14 +234,17 @@ impl ThrottledSends {
         let is_oneway = request.header.is_oneway();
         let now = Instant::now();
         let weight = request.frame_len + SEND_OVERHEAD_BYTES;
-        let memory = match is_oneway {
-            _ if delay.is_none() && self.bytes >= MAX_THROTTLED_BYTES => None,
-            true => broker.pools.throttled_oneway_sends.try_reserve(weight),
-            false => forward::reserve(broker, connection, weight),
+        let memory = if delay.is_none() && self.bytes >= MAX_THROTTLED_BYTES {
+            None
+        } else if is_oneway {
+            broker.pools.throttled_oneway_sends.try_reserve(weight)
+        } else {
+            forward::reserve(broker, connection, weight)
         };
         let Some(memory) = memory else {
             return false;
         };
+
         let send = ThrottledSend {
             frame: Bytes::copy_from_slice(&request.as_sent().to_command().to_frame()),
             queued_at: now,
@@ -220,22 +254,28 @@ impl ThrottledSends {
             _memory: memory,
         };
         self.bytes += send.weight();
-        let queue = self.by_topic.entry(topic.into());
-        let queue = queue.or_insert_with(|| ThrottledSendQueue {
-            sends: VecDeque::new(),
-            refusable_count: 0,
-            resume_at: now + delay.unwrap_or_default(),
-        });
+
+        let queue = self
+            .by_topic
+            .entry(topic.into())
+            .or_insert_with(|| ThrottledSendQueue {
+                sends: VecDeque::new(),
+                refusable_count: 0,
+                resume_at: now + delay.unwrap_or_default(),
+            });
         queue.refusable_count += usize::from(!is_oneway);
         queue.sends.push_back(send);
+
         let due_at = queue.resume_at.min(now + MAX_DELAY);
-        self.due_at = Some(self.due_at.map_or(due_at, |at| at.min(due_at)));
+        self.due_at = Some(self.due_at.map_or(due_at, |previous| previous.min(due_at)));
         true
     }
 }
 
-/// Serves the sends whose turn has come, and refuses those that have waited for [`MAX_DELAY`]. If
-/// the connection has closed, only oneway sends are kept: the others have failed for their client.
+/// Serves the sends that are due, and rejects those that have waited for [`MAX_DELAY`].
+///
+/// If the connection has closed, only oneway sends are kept, because the client already considers
+/// the others failed.
 pub(super) fn resume(
     dispatcher: &RequestDispatcher,
     connection: &Arc<Connection>,
@@ -244,59 +284,104 @@ pub(super) fn resume(
 ) {
     let broker = &dispatcher.broker_context.state;
     let now = Instant::now();
+    // Take the queues out of `local`, which serving a send needs mutably. Serving also overwrites
+    // `current`, which may belong to a request that blocks the connection.
     let mut queues = std::mem::take(&mut local.throttled_sends.by_topic);
-    let blocked = local.throttled_sends.current;
+    let blocked_attempt = local.throttled_sends.current;
     if !connection.is_open() {
         local.quota_permits.release();
     }
+
     for (topic, queue) in &mut queues {
-        let mut freed = 0;
-        if !connection.is_open() && std::mem::take(&mut queue.refusable_count) > 0 {
-            queue.sends.retain(|send| {
-                freed += if send.is_oneway { 0 } else { send.weight() };
-                send.is_oneway
-            });
+        let mut freed_bytes = 0;
+        if !connection.is_open() {
+            freed_bytes += queue.drop_refusable();
         }
-        while let Some(send) = queue.sends.front_mut().filter(|_| queue.resume_at <= now) {
-            let waited = now - send.queued_at;
-            let limit = MAX_DELAY + MAX_LATENESS * u32::from(send.is_charged);
-            if waited >= limit && !send.is_oneway {
-                if let Some(request) = send.request(now) {
-                    refuse(broker, local, topic, &request, out);
-                }
-            } else {
-                std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
-                local.throttled_sends.current = SendAttempt {
-                    is_queued: true,
-                    is_charged: send.is_charged,
-                    waited_ms: u16::try_from(waited.as_millis()).unwrap_or(u16::MAX),
-                };
-                if let Some(request) = send.request(now) {
-                    dispatcher.serve(connection, local, request, out);
-                }
-                std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
-            }
-            if let Some(delay) = connection.take_deferral() {
-                send.is_charged = local.throttled_sends.current.is_charged;
-                queue.resume_at = now + delay;
-            } else {
-                freed += queue.remove(0).map_or(0, |send| send.weight());
-            }
-        }
-        while let Some((index, _)) = queue.next_expiry().filter(|(_, at)| *at <= now)
-            && let Some(send) = queue.remove(index)
-        {
-            freed += send.weight();
+        freed_bytes += serve_due_sends(dispatcher, connection, local, topic, queue, now, out);
+        freed_bytes += refuse_expired_sends(broker, local, topic, queue, now, out);
+        local.throttled_sends.bytes -= freed_bytes;
+    }
+
+    queues.retain(|_, queue| !queue.sends.is_empty());
+    let throttled_sends = &mut local.throttled_sends;
+    throttled_sends.due_at = queues.values().map(ThrottledSendQueue::due_at).min();
+    throttled_sends.by_topic = queues;
+    throttled_sends.current = blocked_attempt;
+}
+
+/// Serves sends from the front of a topic's queue until one has to wait again. Returns the number
+/// of bytes freed.
+fn serve_due_sends(
+    dispatcher: &RequestDispatcher,
+    connection: &Arc<Connection>,
+    local: &mut RemotingConnectionState,
+    topic: &str,
+    queue: &mut ThrottledSendQueue,
+    now: Instant,
+    out: &mut BytesMut,
+) -> usize {
+    let broker = &dispatcher.broker_context.state;
+    let mut freed_bytes = 0;
+
+    while queue.resume_at <= now
+        && let Some(send) = queue.sends.front_mut()
+    {
+        let wait_time = now - send.queued_at;
+        let max_wait = if send.is_charged {
+            MAX_DELAY + MAX_LATENESS
+        } else {
+            MAX_DELAY
+        };
+        if wait_time >= max_wait && !send.is_oneway {
             if let Some(request) = send.request(now) {
                 refuse(broker, local, topic, &request, out);
             }
+        } else {
+            // While the send is served, its own delayed refusal replaces the connection's.
+            std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
+            local.throttled_sends.current = SendAttempt {
+                is_queued: true,
+                is_charged: send.is_charged,
+                waited_ms: u16::try_from(wait_time.as_millis()).unwrap_or(u16::MAX),
+            };
+            if let Some(request) = send.request(now) {
+                dispatcher.serve(connection, local, request, out);
+            }
+            std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
         }
-        local.throttled_sends.bytes -= freed;
+
+        // A send that was deferred again stays at the front of its queue.
+        if let Some(delay) = connection.take_deferral() {
+            send.is_charged = local.throttled_sends.current.is_charged;
+            queue.resume_at = now + delay;
+        } else {
+            freed_bytes += queue.remove(0).map_or(0, |send| send.weight());
+        }
     }
-    queues.retain(|_, queue| !queue.sends.is_empty());
-    let own = &mut local.throttled_sends;
-    own.due_at = queues.values().map(ThrottledSendQueue::due_at).min();
-    (own.by_topic, own.current) = (queues, blocked);
+    freed_bytes
+}
+
+/// Rejects the uncharged sends of a topic's queue that have waited for [`MAX_DELAY`]. Returns the
+/// number of bytes freed.
+fn refuse_expired_sends(
+    broker: &BrokerState,
+    local: &RemotingConnectionState,
+    topic: &str,
+    queue: &mut ThrottledSendQueue,
+    now: Instant,
+    out: &mut BytesMut,
+) -> usize {
+    let mut freed_bytes = 0;
+    while let Some((index, deadline)) = queue.next_expiry()
+        && deadline <= now
+        && let Some(send) = queue.remove(index)
+    {
+        freed_bytes += send.weight();
+        if let Some(request) = send.request(now) {
+            refuse(broker, local, topic, &request, out);
+        }
+    }
+    freed_bytes
 }
 
 fn refuse(

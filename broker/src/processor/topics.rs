@@ -31,7 +31,8 @@ pub(crate) fn update_and_create_topic(
     create_or_change(broker, request, None)
 }
 
-/// UPDATE_AND_CREATE_STATIC_TOPIC (513): the same, with this broker's logical queues in the body.
+/// UPDATE_AND_CREATE_STATIC_TOPIC (513): like UPDATE_AND_CREATE_TOPIC, with the mapping of this
+/// broker's logical queues in the body.
 pub(crate) fn update_and_create_static_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -44,20 +45,23 @@ pub(crate) fn update_and_create_static_topic(
             broker.node.name()
         )));
     }
-    if let Some(before) = mapping_of(broker, name) {
-        if mapping.epoch < before.epoch && !request.flag("force") {
+
+    if let Some(old_mapping) = mapping_of(broker, name) {
+        if mapping.epoch < old_mapping.epoch && !request.flag("force") {
             return Err(RequestError::system_error(format!(
                 "the static topic {name} has a mapping of the later epoch {}",
-                before.epoch
+                old_mapping.epoch
             )));
         }
+
         let is_kept = |(logical, physical)| mapping.physical_id(logical) == Some(physical);
-        if mapping.scope != before.scope || !before.queues().all(is_kept) {
+        if mapping.scope != old_mapping.scope || !old_mapping.queues().all(is_kept) {
             return Err(invalid(format!(
                 "the static topic {name} can get more queues, but this broker does not remap those that it has"
             )));
         }
     }
+
     create_or_change(broker, request, Some(Box::new(mapping)))
 }
 
@@ -66,7 +70,8 @@ fn mapping_of(broker: &BrokerState, name: &str) -> Option<Box<TopicQueueMappingD
     topic.config.mapping_detail.clone()
 }
 
-/// Without a new mapping, a static topic keeps its own.
+/// Creates or updates the topic that `request` describes. If `mapping` is `None`, a static topic
+/// keeps its current mapping.
 fn create_or_change(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -78,8 +83,12 @@ fn create_or_change(
         .metadata
         .topics
         .check_room(&broker.node.config(), [name])?;
-    let before = broker.metadata.topics.get(name);
-    let known = before.as_ref().map(|topic| topic.config.attributes.clone());
+
+    let current_attributes = broker
+        .metadata
+        .topics
+        .get(name)
+        .map(|topic| topic.config.attributes.clone());
     let mut config = TopicConfig {
         topic_name: name.to_owned(),
         read_queue_nums: request
@@ -96,13 +105,14 @@ fn create_or_change(
         mapping_detail: mapping.or_else(|| mapping_of(broker, name)),
         attributes: attributes::alter(
             attributes::of_topics,
-            known,
+            current_attributes,
             request.text_or_blank("attributes"),
         )?,
     };
     add_defaults(broker, &mut config, has_super_user_rights(broker, request));
     validate_config(&config).map_err(|error| invalid(error.to_string()))?;
     check_quota(broker, request, name, Some(&config))?;
+
     tracing::info!(
         topic = name,
         read_queues = config.read_queue_nums,
@@ -124,29 +134,36 @@ pub(crate) fn update_and_create_topic_list(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let mut list: CreateTopicListRequestBody = body(request)?;
-    let names = list.topic_config_list.iter().map(|c| &*c.topic_name);
+    let names = list
+        .topic_config_list
+        .iter()
+        .map(|config_of_topic| &*config_of_topic.topic_name);
     broker
         .metadata
         .topics
         .check_room(&broker.node.config(), names)?;
+
     let is_super_user = has_super_user_rights(broker, request);
     for config in &mut list.topic_config_list {
         check_topic_name(broker, &config.topic_name)?;
-        let known = broker
+
+        let current_attributes = broker
             .metadata
             .topics
             .get(&config.topic_name)
             .map(|topic| topic.config.attributes.clone());
         config.attributes = attributes::alter(
             attributes::of_topics,
-            known,
+            current_attributes,
             &attributes::changes(&config.attributes),
         )?;
         config.mapping_detail = mapping_of(broker, &config.topic_name);
+
         add_defaults(broker, config, is_super_user);
         validate_config(config).map_err(|error| invalid(error.to_string()))?;
         check_quota(broker, request, &config.topic_name, Some(config))?;
     }
+
     broker
         .metadata
         .topics
@@ -155,35 +172,44 @@ pub(crate) fn update_and_create_topic_list(
     ok()
 }
 
-/// Adds the attributes that a topic gets without being asked. Tools that copy a topic send those of
-/// the brokers along, so they are ignored, not refused, unless a super user asks.
+/// Adds the attributes that a topic gets implicitly.
+///
+/// Tools that copy a topic also send the attributes that brokers maintain. Changes to those are
+/// ignored rather than rejected, unless they come from a super user.
 fn add_defaults(broker: &BrokerState, config: &mut TopicConfig, is_super_user: bool) {
-    let before = broker.metadata.topics.get(&config.topic_name);
-    if let Some(before) = before.as_ref().filter(|_| !is_super_user) {
-        keep_order_queues(&before.config, config);
+    let old_topic = broker.metadata.topics.get(&config.topic_name);
+    if !is_super_user && let Some(topic) = &old_topic {
+        keep_order_queues(&topic.config, config);
     }
+
     let checks_types = broker.node.config().enable_topic_message_type_check;
-    set_default_placement(before.as_ref().map(|t| &t.config), config, checks_types);
+    set_default_placement(old_topic.as_ref().map(|t| &t.config), config, checks_types);
 }
 
-/// Refuses a change or deletion of the topic that changes its quota, unless the sender may do that.
+/// Rejects an update or deletion that changes the topic's quota, unless the sender may change
+/// quotas. `new_config` is `None` for a deletion.
 fn check_quota(
     broker: &BrokerState,
     request: &RemotingCommand,
     name: &str,
-    after: Option<&TopicConfig>,
+    new_config: Option<&TopicConfig>,
 ) -> Result<(), RequestError> {
-    let before = broker.metadata.topics.get(name);
-    let quotas = [before.as_ref().map(|topic| &topic.config), after]
-        .map(|topic| topic.map_or_else(Quota::default, |t| Quota::of_attributes(&t.attributes)));
+    let old_topic = broker.metadata.topics.get(name);
+    let quota_of = |config: Option<&TopicConfig>| {
+        config.map_or_else(Quota::default, |config| {
+            Quota::of_attributes(&config.attributes)
+        })
+    };
+    let quotas = [old_topic.as_ref().map(|topic| &topic.config), new_config].map(quota_of);
     check_quota_change(broker, request, quotas)
-        .map_err(|denied| RequestError::new(response_code::NO_PERMISSION, denied.to_string()))
+        .map_err(|error| RequestError::new(response_code::NO_PERMISSION, error.to_string()))
 }
 
 fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError> {
     validate_name(name).map_err(|error| invalid(error.to_string()))?;
-    let validates = broker.node.config().validate_system_topic_when_update_topic;
-    if name == STATE_TOPIC || validates && broker.metadata.topics.is_system_topic(name) {
+    let protects_system_topics = broker.node.config().validate_system_topic_when_update_topic;
+    if name == STATE_TOPIC || protects_system_topics && broker.metadata.topics.is_system_topic(name)
+    {
         return Err(invalid(format!(
             "The topic[{name}] is conflict with system topic."
         )));
@@ -207,8 +233,8 @@ pub(crate) fn delete_topic(
     )
 }
 
-/// DELETE_TOPIC_IN_BROKER_LIST (5002) of 5.5.1: the same for several topics. If one of them may not
-/// be deleted, none is.
+/// DELETE_TOPIC_IN_BROKER_LIST (5002) of 5.5.1: deletes several topics. If any of them may not be
+/// deleted, none is.
 pub(crate) fn delete_topic_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -232,17 +258,21 @@ fn delete_named_topics(
             return Err(broker.not_master().into());
         }
     }
+
+    // Check all topics before deleting any.
     for name in names {
         check_topic_name(broker, name)?;
         check_quota(broker, request, name, None)?;
     }
+
     leases::wait_loaded(broker)?;
     for name in names {
         let groups = broker.metadata.offsets.groups_of_topic(name);
         let retry_topics = groups
             .iter()
             .flat_map(|group| pop_retry_topics(broker, group, name));
-        // The topic comes last, so that a repeated request finds what is left of its retry topics.
+        // Delete the topic itself last, so that a retried request still finds its remaining retry
+        // topics.
         confirm_deletion(broker, || {
             delete_topics(broker, retry_topics.chain([name.clone()]))
         })?;
@@ -259,7 +289,8 @@ pub(super) fn delete_topics(
     topics.try_for_each(|topic| broker.delete_topic(&topic).map_err(RequestError::unchanged))
 }
 
-/// Runs `delete`, waits until its records are safe, and removes the queues of its topics. Blocks.
+/// Runs `delete`, waits until its records are durable, and removes the queues of the deleted
+/// topics. Blocks.
 pub(super) fn confirm_deletion(
     broker: &BrokerState,
     delete: impl FnOnce() -> Result<(), RequestError>,
@@ -282,6 +313,7 @@ pub(crate) fn get_all_topic_config(
         table.version(),
         topics.len(),
     )?;
+
     let response = RemotingCommand::response(response_code::SUCCESS);
     Ok(match page {
         Some(page) => response
@@ -346,10 +378,11 @@ pub(crate) fn get_topic_stats_info(
         .get(name)
         .ok_or_else(|| RequestError::topic_absent(name))?;
     broker.store.load_queues([name])?;
-    let queue = |queue_id| -> Result<_, RequestError> {
+
+    let queue_stats = |queue_id| -> Result<_, RequestError> {
         let min = broker.store.min_offset(name, queue_id).max(0);
         let max = broker.store.max_offset(name, queue_id).max(0);
-        let updated = if max > 0 {
+        let last_update_timestamp = if max > 0 {
             broker
                 .store
                 .store_time_at(name, queue_id, max - 1)?
@@ -358,7 +391,7 @@ pub(crate) fn get_topic_stats_info(
             0
         };
         let offset = TopicOffset {
-            last_update_timestamp: updated,
+            last_update_timestamp,
             max_offset: max,
             min_offset: min,
         };
@@ -367,12 +400,15 @@ pub(crate) fn get_topic_stats_info(
             offset,
         ))
     };
-    let queues = topic
+
+    let queue_count = topic
         .config
         .read_queue_nums
         .max(topic.config.write_queue_nums);
     let table = TopicStatsTable {
-        offset_table: (0..queues).map(queue).collect::<Result<_, _>>()?,
+        offset_table: (0..queue_count)
+            .map(queue_stats)
+            .collect::<Result<_, _>>()?,
         topic_put_tps: Some(broker.node.stats.topic_tps(name)),
     };
     ok_keyed(request, &table)

@@ -21,9 +21,9 @@ use crate::send::put::MessageAppender;
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 use crate::transaction::half_queue;
 
-/// Serves END_TRANSACTION. Usually the half message is in memory, and the request is served at
-/// once; otherwise on a thread that may block. The response waits for the log like the response to
-/// a send.
+/// Serves END_TRANSACTION. If the half message is in memory, as it usually is, the request is
+/// served at once; otherwise it is served on a thread that may block. Like the response to a sent
+/// message, the response waits until the log is durable.
 pub(super) fn end_transaction(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -32,58 +32,63 @@ pub(super) fn end_transaction(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
-    let ending = match decode(request).and_then(|ending| principal.authorize(ending)) {
-        Ok(ending) => ending,
-        Err(refused) => return refused.write(request, out),
+    let end_request = match decode(request).and_then(|end_request| principal.authorize(end_request))
+    {
+        Ok(end_request) => end_request,
+        Err(error) => return error.write(request, out),
     };
+
     let config = local.config.get_or_insert_with(|| broker.node.config());
-    let table = local
+    let topics = local
         .topics
         .get_or_insert_with(|| broker.metadata.topics.snapshot());
     let appender = MessageAppender {
         broker,
         config,
-        topics: table,
+        topics,
     };
-    let asked = DeferredResponseContext::of(request);
-    match end_in_memory(&appender, &ending) {
+
+    let response_context = DeferredResponseContext::of(request);
+    match end_in_memory(&appender, &end_request) {
         Ok(Some(target)) => {
             local.needs_commit_log_write = true;
-            if !asked.correlation.oneway {
+            if !response_context.correlation.oneway {
                 local
                     .pending_acks
-                    .push(asked.pending(SendAckPayload::Done, target));
+                    .push(response_context.pending(SendAckPayload::Done, target));
             }
         }
         Ok(None) => {
-            if !end_on_blocking_thread(broker, connection, ending, asked) {
+            if !end_on_blocking_thread(broker, connection, end_request, response_context) {
                 busy().write(request, out);
             }
         }
-        Err(refused) => refused.write(request, out),
+        Err(error) => error.write(request, out),
     }
 }
 
-/// Returns false if too many requests wait for a thread.
+/// Ends a transaction whose half message must be read from disk. Returns false if too many requests
+/// are already waiting for a thread.
 fn end_on_blocking_thread(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    ending: Authorized<EndTransactionRequest>,
-    asked: DeferredResponseContext,
+    end_request: Authorized<EndTransactionRequest>,
+    response_context: DeferredResponseContext,
 ) -> bool {
     let state = Arc::clone(broker);
     let connection = Arc::clone(connection);
     broker
         .pools
         .admin_requests
-        .run(move || match end_from_disk(&state, &ending) {
-            Ok(_) if asked.correlation.oneway => {}
+        .run(move || match end_from_disk(&state, &end_request) {
+            Ok(_) if response_context.correlation.oneway => {}
             Ok(target) => {
-                let pending = asked.pending(SendAckPayload::Done, target);
+                let pending = response_context.pending(SendAckPayload::Done, target);
                 deferred::respond(&state, &connection, pending);
             }
-            Err(refused) => {
-                connection.send(&RemotingCommand::from(refused).reply_to(&asked.correlation));
+            Err(error) => {
+                connection
+                    .send(&RemotingCommand::from(error).reply_to(&response_context.correlation));
             }
         })
 }
@@ -105,8 +110,8 @@ fn decode(request: &RemotingRequestView<'_>) -> Result<EndTransactionRequest, Re
     })
 }
 
-/// RESUME_CHECK_HALF_MESSAGE (323): puts a half message back, so that its checks start again. It
-/// usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
+/// RESUME_CHECK_HALF_MESSAGE (323): puts a half message back into the half queue, so that its
+/// transaction is checked again. The message usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
 pub(crate) fn resume_check_half_message(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -114,9 +119,10 @@ pub(crate) fn resume_check_half_message(
 ) -> RequestHandlerResult {
     let id = request.text("msgId")?;
     let position = MessageId::parse(id).map_or(-1, |id| id.phy_offset);
-    let needs = (request.code, AclActionSet::UPDATE);
-    let record = principal.read_message(broker, needs, None, position)?;
-    let record = record
+    let required_access = (request.code, AclActionSet::UPDATE);
+    let record_bytes = principal.read_message(broker, required_access, None, position)?;
+
+    let record = record_bytes
         .as_deref()
         .and_then(|bytes| MessageRecordView::parse(bytes).ok());
     let Some(record) = record else {
@@ -124,6 +130,7 @@ pub(crate) fn resume_check_half_message(
             "can not find message by the id {id}"
         )));
     };
+
     let epoch = broker.pending_send_acks.epoch();
     let appended = half_queue::resume(broker, record)?;
     broker.wait_durable(appended.end_phy_offset, epoch)?;

@@ -1,5 +1,5 @@
-//! GET_UNREAD_MESSAGES (20201): what would be missing if this broker were removed. The operator
-//! asks this before it removes a broker group.
+//! GET_UNREAD_MESSAGES (20201): counts the messages that would be lost unconsumed if this broker
+//! were removed. The operator sends this request before it removes a broker group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,45 +16,47 @@ use super::handler::{RequestError, RequestHandlerResult, ok_json};
 use crate::group_topics::{ConsumerGroupTopicsSnapshot, popped_topic};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_messages};
 
-/// Opens the queues of all topics, so it may block.
+/// Serves GET_UNREAD_MESSAGES. It opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
 ) -> RequestHandlerResult {
     if !broker.half_messages.is_loaded() {
-        let still = "this master is still reading which transactions are open";
-        return Err(RequestError::system_error(still));
+        let remark = "this master is still reading which transactions are open";
+        return Err(RequestError::system_error(remark));
     }
-    let Some(timed) = broker.timers.undelivered() else {
-        let still = "this master is still reading which messages are delayed";
-        return Err(RequestError::system_error(still));
+    let Some(timer_count) = broker.timers.undelivered() else {
+        let remark = "this master is still reading which messages are delayed";
+        return Err(RequestError::system_error(remark));
     };
+
     // A queue that cannot be read must not count as consumed.
     broker.store.load_queues(broker.store.queues().keys())?;
     let half_queue_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
-    let by_level = broker.schedule.waiting().into_iter();
-    let delayed: i64 = by_level.map(|level| level.message_count).sum();
-    let reading = topics_by_group(broker);
-    let mut topics = read_by_nobody(broker, &reading);
-    let groups = by_groups(broker, &reading);
+    let delay_levels = broker.schedule.waiting().into_iter();
+    let delay_level_count: i64 = delay_levels.map(|level| level.message_count).sum();
 
-    let unclaimed = unclaimed_in_light_queues(broker, &reading);
-    if unclaimed > 0 {
-        topics.insert(LIGHT_QUEUE_PREFIX.to_owned(), unclaimed);
+    let group_topics = topics_by_group(broker);
+    let mut topics = unclaimed_by_topic(broker, &group_topics);
+    let groups = unread_by_group(broker, &group_topics);
+
+    let unclaimed_count = unclaimed_in_light_queues(broker, &group_topics);
+    if unclaimed_count > 0 {
+        topics.insert(LIGHT_QUEUE_PREFIX.to_owned(), unclaimed_count);
     }
 
-    // While timers are disabled, it is unknown which of their messages were delivered. Waiting would
+    // While timers are disabled, it is unknown which timer messages were delivered. Waiting would
     // not change that, so the user has to decide, as for a topic that nobody reads.
-    let (first_timer, timers_end) = range(broker, TIMER_TOPIC, 0);
+    let (first_timer, timers_end) = offset_range(broker, TIMER_TOPIC, 0);
     if !broker.timers.settings().enabled && timers_end > first_timer {
         topics.insert(TIMER_TOPIC.to_owned(), timers_end - first_timer);
     }
 
-    // A retry may move to a queue that is already counted. That ends the quiet time, so it is read
-    // last.
+    // A retry may append a message to a queue that has already been counted. That resets the idle
+    // time, so the idle time is read last.
     ok_json(&UnreadMessages {
         quiet_ms: broker.node.stats.idle_ms(),
-        delayed: delayed + timed,
+        delayed: delay_level_count + timer_count,
         half: i64::try_from(broker.half_messages.count(half_queue_end)).unwrap_or(i64::MAX),
         topics,
         groups,
@@ -63,61 +65,82 @@ pub(crate) fn get_unread_messages(
 
 type TopicsByConsumerGroup = BTreeMap<String, BTreeSet<String>>;
 
-/// The topics that each consumer group reads, also retry topics in which it has no offset yet.
-/// Groups of tools and brokers read nothing that anybody waits for.
+/// The topics that each consumer group reads, including retry topics in which it has no offset yet.
+/// The system groups of tools and brokers are omitted, because nobody waits for their progress.
 fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
     let mut groups = BTreeSet::from_iter(broker.metadata.groups.names());
     groups.extend(broker.clients.consumers.all().into_keys());
     // A group that is named like a light queue is not in the table of groups.
     let groups_with_offsets = broker.metadata.offsets.groups().into_iter();
     groups.extend(groups_with_offsets.filter(|group| store::is_light_queue(group)));
-    let mut reading = TopicsByConsumerGroup::new();
+
+    let mut group_topics = TopicsByConsumerGroup::new();
     for group in groups {
         let topics = ConsumerGroupTopicsSnapshot::of(broker, &group).all();
-        reading.insert(group, topics);
+        group_topics.insert(group, topics);
     }
-    let known: BTreeSet<String> = reading.values().flatten().cloned().collect();
-    for topic in broker.metadata.topics.table().iter() {
-        let name = topic.name();
-        if let Some(rest) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
-            && (!known.contains(name) || reading.contains_key(rest))
-        {
-            let pops = |group: &&String| popped_topic(broker, group, name).is_some();
-            let group = if reading.contains_key(rest) {
-                rest
-            } else {
-                reading.keys().find(pops).map_or(rest, String::as_str)
-            };
-            if ConsumerGroupTopicsSnapshot::of(broker, group).reads(name) {
-                let topics = reading.entry(group.to_owned()).or_default();
-                topics.insert(name.to_owned());
-            }
-        }
-    }
-    reading.retain(|group, _| !is_system_group(group));
-    reading
+    add_retry_topics(broker, &mut group_topics);
+
+    group_topics.retain(|group, _| !is_system_group(group));
+    group_topics
 }
 
-fn by_groups(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> Vec<UnreadByGroup> {
+/// Adds each retry topic of this broker to the topics of the group that reads it.
+fn add_retry_topics(broker: &BrokerState, group_topics: &mut TopicsByConsumerGroup) {
+    let assigned_topics: BTreeSet<String> = group_topics.values().flatten().cloned().collect();
+
+    for topic in broker.metadata.topics.table().iter() {
+        let name = topic.name();
+        let Some(suffix) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) else {
+            continue;
+        };
+
+        // The suffix is the name of a group, except in a retry topic for POP.
+        let group = if group_topics.contains_key(suffix) {
+            suffix
+        } else if assigned_topics.contains(name) {
+            continue;
+        } else {
+            group_topics
+                .keys()
+                .find(|group| popped_topic(broker, group, name).is_some())
+                .map_or(suffix, String::as_str)
+        };
+
+        if ConsumerGroupTopicsSnapshot::of(broker, group).reads(name) {
+            let topics = group_topics.entry(group.to_owned()).or_default();
+            topics.insert(name.to_owned());
+        }
+    }
+}
+
+/// The consumer groups that have unread messages, each with its message count.
+fn unread_by_group(
+    broker: &BrokerState,
+    group_topics: &TopicsByConsumerGroup,
+) -> Vec<UnreadByGroup> {
     let mut unread = Vec::new();
-    for (group, topics) in reading {
+    for (group, subscribed_topics) in group_topics {
         let members = broker.clients.consumers.group(group);
-        // A broadcasting member keeps its own offsets. Committed ones belong to members that are
-        // offline.
-        let topics = match &members {
+        // A broadcasting member keeps its own offsets, so any committed offsets belong to members
+        // that are offline.
+        let counted_topics = match &members {
             Some(members) if members.has_only_broadcasting_members() => {
                 &ConsumerGroupTopicsSnapshot::of(broker, group).committed()
             }
-            _ => topics,
+            _ => subscribed_topics,
         };
-        let topics = topics.iter().filter(|topic| {
+        let existing_topics = counted_topics.iter().filter(|topic| {
             broker.store.is_light_queue(topic) || broker.metadata.topics.get(topic).is_some()
         });
-        let lite = LiteConsumerGroupLag::of(broker, group, 0).map(|lag| lag.unacked_message_count);
-        let messages = topics
-            .map(|topic| unread_of(broker, group, topic))
-            .chain(lite)
+
+        let lite_count =
+            LiteConsumerGroupLag::of(broker, group, 0).map(|lag| lag.unacked_message_count);
+        let messages = existing_topics
+            .map(|topic| unread_count(broker, group, topic))
+            .chain(lite_count)
             .sum();
+
         if messages > 0 {
             unread.push(UnreadByGroup {
                 group: group.clone(),
@@ -129,42 +152,44 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> Vec<Unrea
     unread
 }
 
-/// Messages that were pulled or popped count until the committed offset has passed them.
-fn unread_of(broker: &BrokerState, group: &str, topic: &str) -> i64 {
-    let of_queue = |queue_id| {
-        let (min, max) = range(broker, topic, queue_id);
-        let read = broker.metadata.offsets.query(group, topic, queue_id);
-        (max - read.unwrap_or(min).max(min)).max(0)
+/// The number of messages in a topic that a group has not consumed. Messages that were pulled or
+/// popped are included until the committed offset has passed them.
+fn unread_count(broker: &BrokerState, group: &str, topic: &str) -> i64 {
+    let unread_in_queue = |queue_id| {
+        let (min, max) = offset_range(broker, topic, queue_id);
+        let committed_offset = broker.metadata.offsets.query(group, topic, queue_id);
+        (max - committed_offset.unwrap_or(min).max(min)).max(0)
     };
-    queues(broker, topic).map(of_queue).sum()
+    queues(broker, topic).map(unread_in_queue).sum()
 }
 
-/// Topics with messages that nobody reads, without those that all former readers have read. In a
-/// compacted topic, they are a state that later consumers need.
-fn read_by_nobody(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> BTreeMap<String, i64> {
-    let read: BTreeSet<&String> = reading.values().flatten().collect();
+/// The number of messages in each topic that no group reads, except the messages that all former
+/// readers have consumed. All messages of a compacted topic are counted, because they are state
+/// that later consumers need.
+fn unclaimed_by_topic(
+    broker: &BrokerState,
+    group_topics: &TopicsByConsumerGroup,
+) -> BTreeMap<String, i64> {
+    let read_topics: BTreeSet<&String> = group_topics.values().flatten().collect();
     let topics = &broker.metadata.topics;
     let mut unread = BTreeMap::new();
+
     for topic in topics.table().iter() {
         let name = topic.name().to_owned();
         // A group that reads a parent as an ordinary topic does not acknowledge its lite topics.
         let is_lite_parent = lite::is_parent(&topic.config.attributes);
-        let is_read = read.contains(&name) && !topic.is_compacted && !is_lite_parent;
+        let is_read = read_topics.contains(&name) && !topic.is_compacted && !is_lite_parent;
         if topics.is_system_topic(&name) || is_read {
             continue;
         }
-        let count = |queue_id| {
-            let (min, max) = range(broker, &name, queue_id);
-            (max - min).max(0)
-        };
+
         let messages = if is_lite_parent {
             unclaimed_messages(broker, &name)
         } else {
-            let former = broker.metadata.offsets.groups_of_topic(&name);
-            let former = former.iter().filter(|group| !is_system_group(group));
-            let left = former.map(|group| unread_of(broker, group, &name)).max();
-            let left = left.filter(|_| !topic.is_compacted);
-            left.unwrap_or_else(|| queues(broker, &name).map(count).sum())
+            match unread_by_slowest_group(broker, &name) {
+                Some(count) if !topic.is_compacted => count,
+                _ => stored_count(broker, &name),
+            }
         };
         if messages > 0 {
             unread.insert(name, messages);
@@ -173,17 +198,38 @@ fn read_by_nobody(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> BTre
     unread
 }
 
-/// The messages in light queues that no group reads, without those that all former readers have
-/// read. There may be millions of such queues, so they are not named.
-fn unclaimed_in_light_queues(broker: &BrokerState, reading: &TopicsByConsumerGroup) -> i64 {
-    let read_topics: BTreeSet<&String> = reading.values().flatten().collect();
+/// The largest number of unread messages among the groups that have committed offsets in a topic,
+/// or `None` if only system groups have any.
+fn unread_by_slowest_group(broker: &BrokerState, topic: &str) -> Option<i64> {
+    let groups = broker.metadata.offsets.groups_of_topic(topic);
+    groups
+        .iter()
+        .filter(|group| !is_system_group(group))
+        .map(|group| unread_count(broker, group, topic))
+        .max()
+}
+
+/// The number of messages in all queues of a topic.
+fn stored_count(broker: &BrokerState, topic: &str) -> i64 {
+    queues(broker, topic)
+        .map(|queue_id| {
+            let (min, max) = offset_range(broker, topic, queue_id);
+            (max - min).max(0)
+        })
+        .sum()
+}
+
+/// The number of messages in light queues that no group reads, except the messages that all former
+/// readers have consumed. There may be millions of such queues, so only the total is reported.
+fn unclaimed_in_light_queues(broker: &BrokerState, group_topics: &TopicsByConsumerGroup) -> i64 {
+    let read_topics: BTreeSet<&String> = group_topics.values().flatten().collect();
 
     let mut slowest_offsets = BTreeMap::new();
     let offsets = &broker.metadata.offsets;
-    for group in reading.keys() {
+    for group in group_topics.keys() {
         for queue in offsets.topics_of_group(group) {
-            let is_left = store::is_light_queue(&queue) && !read_topics.contains(&queue);
-            if is_left && let Some(offset) = offsets.query(group, &queue, 0) {
+            let is_abandoned = store::is_light_queue(&queue) && !read_topics.contains(&queue);
+            if is_abandoned && let Some(offset) = offsets.query(group, &queue, 0) {
                 let slowest = slowest_offsets.entry(queue).or_insert(offset);
                 *slowest = offset.min(*slowest);
             }
@@ -200,7 +246,8 @@ fn unclaimed_in_light_queues(broker: &BrokerState, reading: &TopicsByConsumerGro
         .sum()
 }
 
-/// All stored queues, also those that a lower number of queues hides from consumers.
+/// The ids of all stored queues of a topic, including queues that consumers no longer see because
+/// the number of queues was reduced.
 fn queues(broker: &BrokerState, topic: &str) -> impl Iterator<Item = i32> {
     if broker.store.is_light_queue(topic) {
         vec![0].into_iter()
@@ -209,7 +256,8 @@ fn queues(broker: &BrokerState, topic: &str) -> impl Iterator<Item = i32> {
     }
 }
 
-fn range(broker: &BrokerState, topic: &str, queue_id: i32) -> (i64, i64) {
+/// The minimum and maximum offset of a queue. Neither is negative.
+fn offset_range(broker: &BrokerState, topic: &str, queue_id: i32) -> (i64, i64) {
     let store = &broker.store;
     let min = store.min_offset(topic, queue_id);
     let max = store.max_offset(topic, queue_id);

@@ -1,5 +1,5 @@
-//! Requests of the tools for the users of 5.3 and their permissions: 3001 to 3010 (upstream
-//! `AdminBrokerProcessor`).
+//! Admin requests 3001 to 3010, which manage the ACL users of RocketMQ 5.3 and their permissions
+//! (upstream `AdminBrokerProcessor`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,10 +21,12 @@ use super::handler::{ExtFieldGetters as _, RequestError, RequestHandlerResult, b
 use crate::authorization::{PRINCIPAL_ADDRESS, PRINCIPAL_USER};
 use crate::replication::ha::{metadata_sync, peer};
 
-/// Size of one part of the response to slaves, in bytes. The last user may exceed it.
+/// The size of one page of users in the response to a slave, in bytes. The last user of a page may
+/// exceed it.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// How long a change waits in a slave that knows no master. It asks the name servers every second.
+/// How long a change waits on a slave that does not know its master. Such a slave asks the name
+/// servers every second.
 const MASTER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl From<AclUserChangeError> for RequestError {
@@ -42,130 +44,155 @@ impl From<AclUserValidationError> for RequestError {
     }
 }
 
-/// Makes a change, and answers when it is safe. `mqadmin -c` sends each change to the master and to
-/// its slaves in any order. So a slave passes it on, and the master accepts it a second time.
+/// Changes a user by calling `apply`, and responds once the change is durable.
+///
+/// `mqadmin -c` sends each change to the master and to its slaves in any order. A slave therefore
+/// forwards the change, and the master accepts the duplicate.
 pub(super) async fn change(
     broker: Arc<BrokerState>,
     from: SocketAddr,
     request: RemotingCommand,
-    make: fn(&BrokerState, SocketAddr, &RemotingCommand) -> RequestHandlerResult,
+    apply: fn(&BrokerState, SocketAddr, &RemotingCommand) -> RequestHandlerResult,
 ) -> RequestHandlerResult {
-    // With `haMasterAddress`, a slave is ready before a name server has told it its master.
+    // With `haMasterAddress`, a slave is ready before it has learned its master from a name server.
     let mut roles = broker.node.role.subscribe();
     let knows_master =
         roles.wait_for(|role| role.role != ReplicaRole::Slave || role.master.address.is_some());
     drop(tokio::time::timeout(MASTER_LOOKUP_TIMEOUT, knows_master).await);
+
     let role = broker.node.role.current();
     match (role.role, &role.master.address) {
-        (ReplicaRole::Master, _) => {
-            let is_logged = broker.state_log.logs_users();
-            if broker.node.elects_master() && !is_logged {
-                return Err(RequestError::system_error(
-                    "nothing is changed: the next master would not have this change. Give all brokers of the group the same innerClientAuthenticationCredentials",
-                ));
-            }
-            let level = MetadataAckLevel::Durable(broker.log_end());
-            let response = make(&broker, from, &request)?;
-            broker.publish_metadata(level).await?;
-            // After a restart, the file counts until the broker has caught up.
-            let writer = Arc::clone(&broker.metadata.config_writer);
-            let saved = runtime::task::spawn_blocking(move || writer.flush()).await;
-            if !is_logged && !matches!(saved, Ok(true)) {
-                return Err(DurabilityWaitError::Unconfirmed.into());
-            }
-            Ok(response)
-        }
-        (ReplicaRole::Slave, Some(master)) => {
-            // The request stays as its user has signed it.
-            let client = RemotingClient::new(ClientConfig {
-                tls: Some(Arc::clone(&broker.node.tls)),
-                ..ClientConfig::default()
-            });
-            let master = peer::main_address(&broker.node.client(), &broker, master).await;
-            peer::check_group(&broker, &master)
-                .await
-                .map_err(|error| RequestError::system_error(error.to_string()))?;
-            let response = client
-                .invoke(&master, request, metadata_sync::CALL_TIMEOUT)
-                .await;
-            response.map_err(|error| {
-                RequestError::system_error(format!(
-                    "this broker is a slave, and its master {master} did not answer: {error}"
-                ))
-            })
-        }
+        (ReplicaRole::Master, _) => change_on_master(&broker, from, request, apply).await,
+        (ReplicaRole::Slave, Some(master)) => forward_to_master(&broker, master, request).await,
         _ => Err(broker.not_master().into()),
     }
 }
 
-/// Whether a super user has signed the request. If a broker has forwarded it, its client must be
-/// one, too.
+/// Applies a change of a user on the master, and waits until the change is durable.
+async fn change_on_master(
+    broker: &Arc<BrokerState>,
+    from: SocketAddr,
+    request: RemotingCommand,
+    apply: fn(&BrokerState, SocketAddr, &RemotingCommand) -> RequestHandlerResult,
+) -> RequestHandlerResult {
+    let is_logged = broker.state_log.logs_users();
+    if broker.node.elects_master() && !is_logged {
+        return Err(RequestError::system_error(
+            "nothing is changed: the next master would not have this change. Give all brokers of the group the same innerClientAuthenticationCredentials",
+        ));
+    }
+
+    let level = MetadataAckLevel::Durable(broker.log_end());
+    let response = apply(broker, from, &request)?;
+    broker.publish_metadata(level).await?;
+
+    // Write the file too: after a restart, the broker uses it until it has caught up with the log.
+    let writer = Arc::clone(&broker.metadata.config_writer);
+    let flush_result = runtime::task::spawn_blocking(move || writer.flush()).await;
+    if !is_logged && !matches!(flush_result, Ok(true)) {
+        return Err(DurabilityWaitError::Unconfirmed.into());
+    }
+    Ok(response)
+}
+
+/// Forwards a change of a user from a slave to its master, and returns the master's response.
+async fn forward_to_master(
+    broker: &Arc<BrokerState>,
+    master_address: &str,
+    request: RemotingCommand,
+) -> RequestHandlerResult {
+    // This client has no credentials, so the request keeps the signature of its user.
+    let client = RemotingClient::new(ClientConfig {
+        tls: Some(Arc::clone(&broker.node.tls)),
+        ..ClientConfig::default()
+    });
+
+    let master = peer::main_address(&broker.node.client(), broker, master_address).await;
+    peer::check_group(broker, &master)
+        .await
+        .map_err(|error| RequestError::system_error(error.to_string()))?;
+
+    let response = client
+        .invoke(&master, request, metadata_sync::CALL_TIMEOUT)
+        .await;
+    response.map_err(|error| {
+        RequestError::system_error(format!(
+            "this broker is a slave, and its master {master} did not answer: {error}"
+        ))
+    })
+}
+
+/// Whether a super user has signed the request. If a broker has forwarded the request, the original
+/// client must be a super user too.
 fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
     let bytes = request.to_frame();
-    let Ok((kind, header, body)) = frame::split_frame(&bytes[4..]) else {
+    let Ok((serialize_type, header_bytes, body)) = frame::split_frame(&bytes[4..]) else {
         return false;
     };
-    let Ok(header) = RemotingHeaderView::parse(kind, header) else {
+    let Ok(header) = RemotingHeaderView::parse(serialize_type, header_bytes) else {
         return false;
     };
-    let mut signed = RequestSignatureFields::read(&header, body);
-    let user = signed.access_key();
-    let user = broker
-        .metadata
-        .users
-        .authenticate(user.as_deref(), |secret| signed.is_signed_by(secret));
-    let client = request.ext(PRINCIPAL_ADDRESS).map(|_| {
-        let users = &broker.metadata.users;
-        users.authenticate(request.ext(PRINCIPAL_USER), |_| true)
+
+    let users = &broker.metadata.users;
+    let mut signature = RequestSignatureFields::read(&header, body);
+    let access_key = signature.access_key();
+    let signer = users.authenticate(access_key.as_deref(), |secret| {
+        signature.is_signed_by(secret)
     });
-    std::iter::once(user)
-        .chain(client)
+    let original_client = request
+        .ext(PRINCIPAL_ADDRESS)
+        .map(|_| users.authenticate(request.ext(PRINCIPAL_USER), |_| true));
+
+    std::iter::once(signer)
+        .chain(original_client)
         .all(|user| user.is_ok_and(|user| user.is_super()))
 }
 
-/// Refuses a change of super users by others. `rows` are the row before and after the change.
-fn check_rank<'a>(
+/// Rejects a change that affects a super user, unless a super user has requested it. `versions` are
+/// the affected user before and after the change.
+fn check_super_user_change<'a>(
     broker: &BrokerState,
     from: SocketAddr,
     request: &RemotingCommand,
-    rows: impl IntoIterator<Item = &'a AclUser>,
+    versions: impl IntoIterator<Item = &'a AclUser>,
 ) -> Result<(), AclUserChangeError> {
-    // Before users are checked, those of the configuration are there already. Nobody else may
-    // prepare a way in.
-    let raw = &broker.node.settings.raw_config;
-    let is_open = !raw.authentication_enabled
-        && raw.init_authentication_user.0.is_empty()
-        && raw.inner_client_authentication_credentials.0.is_empty();
-    let mut rows = rows.into_iter();
-    if !rows.any(|user| user.user_type == AclUserType::Super)
-        || is_open
-        || is_by_super_user(broker, request)
-    {
-        Ok(())
-    } else {
-        let error = AclUserChangeError::NeedsSuperUser;
-        let user = request.text_or_blank(ACCESS_KEY);
-        let denied = AclAccessDenied::Forbidden {
-            user: user.to_owned(),
-            missing: error.to_string(),
-        };
-        broker.metadata.users.denial_counters.count(&denied);
-        let what = (request_code::name(request.code), request.code);
-        let named = request.text_or_blank("username");
-        crate::authorization::audit(from, Some(user), what, named, &Err(denied));
-        Err(error)
+    // Users from the configuration exist even before authentication is enabled. Once there are any,
+    // nobody else may create a super user as a back door.
+    let config = &broker.node.settings.raw_config;
+    let is_unprotected = !config.authentication_enabled
+        && config.init_authentication_user.0.is_empty()
+        && config.inner_client_authentication_credentials.0.is_empty();
+    let affects_super_user = versions
+        .into_iter()
+        .any(|user| user.user_type == AclUserType::Super);
+    if !affects_super_user || is_unprotected || is_by_super_user(broker, request) {
+        return Ok(());
     }
+
+    let error = AclUserChangeError::NeedsSuperUser;
+    let user = request.text_or_blank(ACCESS_KEY);
+    let denial = AclAccessDenied::Forbidden {
+        user: user.to_owned(),
+        missing: error.to_string(),
+    };
+    broker.metadata.users.denial_counters.count(&denial);
+
+    let operation = (request_code::name(request.code), request.code);
+    let target_user = request.text_or_blank("username");
+    crate::authorization::audit(from, Some(user), operation, target_user, &Err(denial));
+    Err(error)
 }
 
-/// Whether a super user has sent the request, or users are not checked.
+/// Whether a super user has sent the request, or user authentication is not in effect.
 pub(super) fn has_super_user_rights(broker: &BrokerState, request: &RemotingCommand) -> bool {
     let has_users =
         broker.node.settings.raw_config.authentication_enabled && broker.node.acl.is_none();
     !has_users || is_by_super_user(broker, request)
 }
 
-/// Where users are checked, only super users may set, change or remove a quota: permissions on a
-/// topic or on users are not enough. With `plain_acl.yml`, only administrators get this far.
+/// Rejects a request that sets, changes or removes a quota, unless it [has super user
+/// rights](has_super_user_rights): permissions on a topic or on users are not enough. With
+/// `plain_acl.yml`, only administrators reach this check.
 pub(super) fn check_quota_change(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -174,12 +201,13 @@ pub(super) fn check_quota_change(
     if before == after || has_super_user_rights(broker, request) {
         return Ok(());
     }
-    let denied = AclAccessDenied::Forbidden {
+
+    let denial = AclAccessDenied::Forbidden {
         user: request.text_or_blank(ACCESS_KEY).to_owned(),
         missing: "only super users may change a quota, or delete what has one".to_owned(),
     };
-    broker.metadata.users.denial_counters.count(&denied);
-    Err(denied)
+    broker.metadata.users.denial_counters.count(&denial);
+    Err(denial)
 }
 
 /// AUTH_CREATE_USER (3001).
@@ -192,16 +220,24 @@ pub(super) fn create_user(
         username: request.text("username")?.to_owned(),
         ..body(request)?
     };
-    let new = AclUser::create(&info)?;
-    let name = new.username.clone();
-    broker.metadata.users.change(&name, |old| {
-        check_rank(broker, from, request, old.into_iter().chain([&new]))?;
-        check_quota_change(broker, request, [Quota::default(), new.quota])?;
-        match old {
-            // It may be the same request again, see `change`.
-            Some(old) if old.info(true) == new.info(true) => Ok(Some(old.clone())),
+    let new_user = AclUser::create(&info)?;
+    let name = new_user.username.clone();
+
+    broker.metadata.users.change(&name, |old_user| {
+        check_super_user_change(
+            broker,
+            from,
+            request,
+            old_user.into_iter().chain([&new_user]),
+        )?;
+        check_quota_change(broker, request, [Quota::default(), new_user.quota])?;
+        match old_user {
+            // This may be a duplicate of the same request; see `change`.
+            Some(old_user) if old_user.info(true) == new_user.info(true) => {
+                Ok(Some(old_user.clone()))
+            }
             Some(_) => Err(AclUserChangeError::AlreadyExists(name.clone())),
-            None => Ok(Some(new)),
+            None => Ok(Some(new_user)),
         }
     })?;
     ok()
@@ -216,7 +252,7 @@ pub(super) fn update_user(
     let info: UserInfo = body(request)?;
     edit(broker, request.text("username")?, |user| {
         let new = user.updated(&info)?;
-        check_rank(broker, from, request, [user, &new])?;
+        check_super_user_change(broker, from, request, [user, &new])?;
         check_quota_change(broker, request, [user.quota, new.quota])?;
         Ok(new)
     })
@@ -230,7 +266,7 @@ pub(super) fn delete_user(
 ) -> RequestHandlerResult {
     let name = request.text("username")?;
     broker.metadata.users.change(name, |old| {
-        check_rank(broker, from, request, old)?;
+        check_super_user_change(broker, from, request, old)?;
         let quota = old.map(|old| old.quota).unwrap_or_default();
         check_quota_change(broker, request, [quota, Quota::default()])?;
         Ok(None)
@@ -238,7 +274,7 @@ pub(super) fn delete_user(
     ok()
 }
 
-/// AUTH_CREATE_ACL (3006) and AUTH_UPDATE_ACL (3007), which do the same.
+/// AUTH_CREATE_ACL (3006) and AUTH_UPDATE_ACL (3007), which have the same effect.
 pub(super) fn grant(
     broker: &BrokerState,
     _: SocketAddr,
@@ -256,20 +292,25 @@ pub(super) fn revoke(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let name = name_of(request.text("subject")?)?;
-    let given = |name: &str| request.ext(name).filter(|text| !text.trim().is_empty());
-    let kind = given("policyType");
-    let resource = given("resource");
-    edit(broker, name, |user| Ok(user.revoked(kind, resource)?))
+    let non_blank_field = |name: &str| request.ext(name).filter(|text| !text.trim().is_empty());
+    let policy_type = non_blank_field("policyType");
+    let resource = non_blank_field("resource");
+    edit(
+        broker,
+        name,
+        |user| Ok(user.revoked(policy_type, resource)?),
+    )
 }
 
+/// Replaces an existing user by the result of `update`.
 fn edit(
     broker: &BrokerState,
     name: &str,
-    make: impl FnOnce(&AclUser) -> Result<AclUser, AclUserChangeError>,
+    update: impl FnOnce(&AclUser) -> Result<AclUser, AclUserChangeError>,
 ) -> RequestHandlerResult {
     broker.metadata.users.change(name, |old| {
         let old = old.ok_or_else(|| AclUserChangeError::NotFound(name.to_owned()))?;
-        make(old).map(Some)
+        update(old).map(Some)
     })?;
     ok()
 }
@@ -287,7 +328,7 @@ pub(super) fn get_user(
     }
 }
 
-/// AUTH_LIST_USER (3005): users with this text in their name.
+/// AUTH_LIST_USER (3005): lists the users whose name contains the request's `filter`.
 pub(super) fn list_users(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -304,7 +345,7 @@ pub(super) fn list_users(
     ok_json(&users)
 }
 
-/// AUTH_GET_ACL (3009). Without permissions the response has no body.
+/// AUTH_GET_ACL (3009). If the user has no permissions, the response has no body.
 pub(super) fn get_acl(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -318,7 +359,8 @@ pub(super) fn get_acl(
     account.user.acl("").map_or_else(ok, |acl| ok_json(&acl))
 }
 
-/// AUTH_LIST_ACL (3010): permissions with these texts in subject and resource.
+/// AUTH_LIST_ACL (3010): lists the permissions whose subject contains `subjectFilter` and whose
+/// resource contains `resourceFilter`.
 pub(super) fn list_acls(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -334,9 +376,9 @@ pub(super) fn list_acls(
     ok_json(&acls)
 }
 
-/// All users with passwords and permissions, in parts that fit into a frame. The slave needs a
-/// super user for this (`innerClientAuthenticationCredentials`). The response has no body if the
-/// slave knows this version.
+/// Returns all users with their passwords and permissions to a slave, in pages that fit into a
+/// frame. The slave must sign as a super user (`innerClientAuthenticationCredentials`). The
+/// response has no body if the slave already has the current version.
 pub(super) fn all_for_slaves(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -347,16 +389,18 @@ pub(super) fn all_for_slaves(
             "only super users see passwords",
         ));
     }
+
     let users = &broker.metadata.users;
     let version = json::to_string(&users.data_version());
     if request.ext(metadata_sync::KNOWN_VERSION) == Some(&version) {
         return ok();
     }
-    let after = request.text_or_blank(metadata_sync::USERS_AFTER);
-    let (part, last) = users.page_after(after, USER_PAGE_BYTES);
-    let response = ok_json(&part)?;
-    Ok(match last {
-        Some(last) => response.with_ext(metadata_sync::USERS_AFTER, last),
+
+    let start_after = request.text_or_blank(metadata_sync::USERS_AFTER);
+    let (page, last_name) = users.page_after(start_after, USER_PAGE_BYTES);
+    let response = ok_json(&page)?;
+    Ok(match last_name {
+        Some(last_name) => response.with_ext(metadata_sync::USERS_AFTER, last_name),
         None => response,
     })
 }

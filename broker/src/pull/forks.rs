@@ -19,7 +19,7 @@ pub(crate) struct Consumer<'a> {
 }
 
 impl Consumer<'_> {
-    /// The fork that the consumer of a pull at `offset` has still to cross.
+    /// The fork that the consumer of a pull at `offset` has yet to cross.
     ///
     /// `commit_offset` is the field of that name in the pull. Push consumers fill it in even if the
     /// pull commits nothing (`has_commit_flag` is false), as in every pull from a slave.
@@ -33,7 +33,7 @@ impl Consumer<'_> {
     ) -> Option<Box<ForkAhead>> {
         let (consumer, fork) = self.uncrossed_fork(broker, offset)?;
 
-        // A push consumer that is sent back drops the messages that it has not processed yet.
+        // A push consumer whose offset is rewound drops the messages that it has not processed yet.
         let members = broker.clients.consumers.group(self.group);
         let is_clustering_push =
             members.is_some_and(|members| !members.is_pull() && !members.is_broadcasting());
@@ -50,8 +50,8 @@ impl Consumer<'_> {
         }))
     }
 
-    /// The offset to store for a commit. The consumer has processed the messages before a fork, but
-    /// none of those after it until it has crossed it.
+    /// The offset to store when the consumer commits `offset`. Until the consumer has crossed a
+    /// fork, it has processed no message after that fork, so the offset is limited to the fork.
     pub(crate) fn limit_commit(&self, broker: &BrokerState, offset: i64) -> i64 {
         if broker.state_log.forks().is_empty() {
             return offset;
@@ -61,7 +61,7 @@ impl Consumer<'_> {
         };
 
         // A tool may set the first offset of a new group. A running consumer that has not sent a
-        // heartbeat yet looks the same, so whoever pulls at that offset is still sent back.
+        // heartbeat yet looks the same, so a consumer that pulls at that offset is still rewound.
         let offsets = &broker.metadata.offsets;
         let committed_offset = offsets.query(self.group, self.topic, self.queue_id);
         let has_members = broker.clients.consumers.group(self.group).is_some();
@@ -72,8 +72,8 @@ impl Consumer<'_> {
         offset.min(fork.end_offset)
     }
 
-    /// The first fork that the consumer has not crossed. Using an `offset` that this broker has told
-    /// it is a crossing, too.
+    /// The first fork that the consumer has not crossed. A consumer also crosses a fork by using an
+    /// `offset` that this broker has returned to it.
     fn uncrossed_fork(
         &self,
         broker: &BrokerState,
@@ -130,7 +130,8 @@ impl Consumer<'_> {
     }
 }
 
-/// Where the consumer of a pull must continue instead, if its offset may come from lost messages.
+/// The offset to which the consumer of a pull must be rewound, if its own offset may refer to lost
+/// messages.
 #[inline]
 pub(super) fn resume_offset(job: &ValidatedPullRequest) -> Option<i64> {
     let ahead = job.fork.as_ref()?;
@@ -151,8 +152,8 @@ pub(super) fn resume_offset(job: &ValidatedPullRequest) -> Option<i64> {
     Some(resume_offset)
 }
 
-/// Notes that the response to a pull lets its consumer continue at `next_offset`. A consumer that has
-/// reached the fork has crossed it, even if no message follows yet.
+/// Records that the response to a pull lets its consumer continue at `next_offset`. A consumer that
+/// has reached the fork has crossed it, even if no message follows yet.
 #[inline]
 pub(super) fn advance(broker: &BrokerState, job: &ValidatedPullRequest, next_offset: i64) {
     if let Some(ahead) = &job.fork

@@ -1,11 +1,12 @@
-//! Serves a pull after its checks: reads messages, waits for new ones, answers.
+//! Serves a validated pull: reads messages, waits for new ones, and responds.
 //!
 //! Messages in memory are read on the connection's task. Reads from disk run on a limited number of
 //! blocking threads.
 //!
-//! A response is read first and admitted then, because only then its size is known. A large one for
-//! which the connection or the memory budget has no room is dropped, and read again when there is.
-//! Consumers that get the same large records share one copy of them.
+//! Memory for a response is reserved after its messages are read, because only then is its size
+//! known. If the connection or the memory budget has no room for a large response, the response is
+//! dropped, and its messages are read again when there is room. Consumers that get the same large
+//! records share one copy of them.
 
 pub(crate) mod forks;
 pub(crate) mod quotas;
@@ -37,43 +38,46 @@ use tokio::time::Instant;
 
 use crate::request_error::RequestError;
 
-/// How long the pull of a group waits that has read too much from the old part of the log.
+/// How long a pull is delayed if its group has read too much cold data (the old part of the log).
 const COLD_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a pull waits for memory. Stock push consumers give up after 30 s.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
 
-/// What a pull has got by waiting for room.
-struct PullResponseMemoryPermit {
+/// The resources for a large response, which a pull obtains in [`wait_for_room`].
+struct ResponsePermit {
     large_response_permit: LargeResponseQueuePermit,
     memory: MemoryReservation,
 }
 
 /// Result of one attempt to answer a pull.
 enum PullAttemptOutcome {
-    /// The response is in the output, or is sent in another way.
+    /// The response is in the output buffer, or is sent directly on the connection.
     Answered,
+    /// There are no new messages, and the pull may wait for some.
     Wait(ValidatedPullRequest),
+    /// The pull must be answered on a thread that may block, usually to read from disk.
     Cold(ValidatedPullRequest),
 }
 
 thread_local! {
     /// The header of the last response that this thread wrote.
-    static HEADER: RefCell<PullResponseHeaderBuffer> = RefCell::default();
-    /// Reused for the responses to pulls that have waited.
+    static HEADER: RefCell<HeaderBuffer> = RefCell::default();
+    /// A buffer that is reused for the responses to suspended pulls.
     static RESPONSE: Cell<BytesMut> = Cell::default();
 }
 
+/// An encoded response header, from which the length of the next header is predicted.
 #[derive(Default)]
-struct PullResponseHeaderBuffer {
+struct HeaderBuffer {
     bytes: BytesMut,
-    /// Its length without the digits of the numbers that differ from response to response.
+    /// The length of `bytes` without the digits of the numbers that differ between responses.
     len_without_variable_digits: usize,
 }
 
-/// Digits of the request number and of the next, lowest and highest offset in the header of a
-/// response.
-fn digits(opaque: i32, offsets: [i64; 3]) -> usize {
+/// The number of characters that the opaque and the next, minimum and maximum offset take in the
+/// header of a response.
+fn variable_digits(opaque: i32, offsets: [i64; 3]) -> usize {
     let width = |number: i64| {
         let sign = usize::from(number < 0);
         let digits = number.unsigned_abs().checked_ilog10().unwrap_or(0);
@@ -82,27 +86,30 @@ fn digits(opaque: i32, offsets: [i64; 3]) -> usize {
     width(opaque.into()) + offsets.map(width).iter().sum::<usize>()
 }
 
-/// A response whose records are copied to their place before its header is known. The room in front
-/// of them is as long as a header like the last one would be, if the pull gets all messages that it
-/// asks for. That is nearly always right.
-struct PullResponseFrameWriter<'o> {
+/// A response whose records are copied into the output buffer before its header is known.
+///
+/// The space that is left for the header is predicted from the previous header, assuming that the
+/// pull gets all the messages that it asks for. The prediction is nearly always right; otherwise
+/// the records are moved.
+struct ResponseDraft<'o> {
     out: &'o mut BytesMut,
     frame_start: usize,
     records_start: usize,
 }
 
-impl<'o> PullResponseFrameWriter<'o> {
+impl<'o> ResponseDraft<'o> {
     fn begin(out: &'o mut BytesMut, job: &ValidatedPullRequest) -> Self {
-        let min = job.queue.min_offset();
-        let max = job.queue.max_offset();
-        let next = job
+        let min_offset = job.queue.min_offset();
+        let max_offset = job.queue.max_offset();
+        let next_offset = job
             .queue_offset
             .saturating_add(job.max_message_count.into())
-            .min(max);
-        let header = HEADER.with_borrow(|header| header.len_without_variable_digits)
-            + digits(job.opaque, [next, min, max]);
+            .min(max_offset);
+        let header_len = HEADER.with_borrow(|header| header.len_without_variable_digits)
+            + variable_digits(job.opaque, [next_offset, min_offset, max_offset]);
+
         let frame_start = out.len();
-        let records_start = frame_start + header;
+        let records_start = frame_start + header_len;
         out.resize(records_start, 0);
         Self {
             out,
@@ -127,45 +134,50 @@ impl<'o> PullResponseFrameWriter<'o> {
         self.out.truncate(self.frame_start);
     }
 
-    /// Takes the records out of the output, without a copy.
+    /// Takes the records out of the output buffer without copying them, and charges them to
+    /// `memory`.
     fn into_records(self, mut memory: MemoryReservation) -> Bytes {
-        let mut all = Vec::from(std::mem::take(self.out));
-        self.out.extend_from_slice(&all[..self.frame_start]);
-        all.shrink_to_fit();
-        memory.resize(all.len());
-        memory.attach(all).slice(self.records_start..)
+        let mut buffer = Vec::from(std::mem::take(self.out));
+        self.out.extend_from_slice(&buffer[..self.frame_start]);
+        buffer.shrink_to_fit();
+        memory.resize(buffer.len());
+        memory.attach(buffer).slice(self.records_start..)
     }
 
+    /// Encodes the header and writes it in front of the records.
     fn finish(self, response: &OutgoingPullResponseHeader<'_>) {
-        let len = self.records_len();
-        HEADER.with_borrow_mut(
-            |PullResponseHeaderBuffer {
-                 bytes,
-                 len_without_variable_digits: fixed_len,
-             }| {
-                bytes.clear();
-                encode_pull_response(bytes, response, len);
-                let offsets = [
-                    response.next_begin_offset,
-                    response.min_offset,
-                    response.max_offset,
-                ];
-                *fixed_len = bytes.len().saturating_sub(digits(response.opaque, offsets));
-                let records = self.frame_start + bytes.len();
-                if records != self.records_start {
-                    self.out.resize(records.max(self.records_start) + len, 0);
-                    self.out
-                        .copy_within(self.records_start..self.records_start + len, records);
-                    self.out.truncate(records + len);
-                }
-                self.out[self.frame_start..records].copy_from_slice(bytes);
-            },
-        );
+        let records_len = self.records_len();
+        HEADER.with_borrow_mut(|header| {
+            header.bytes.clear();
+            encode_pull_response(&mut header.bytes, response, records_len);
+            let header_len = header.bytes.len();
+
+            // Remember the length, to predict the length of the next header.
+            let offsets = [
+                response.next_begin_offset,
+                response.min_offset,
+                response.max_offset,
+            ];
+            header.len_without_variable_digits =
+                header_len.saturating_sub(variable_digits(response.opaque, offsets));
+
+            // Move the records if the prediction for this header was wrong.
+            let header_end = self.frame_start + header_len;
+            if header_end != self.records_start {
+                let records = self.records_start..self.records_start + records_len;
+                self.out
+                    .resize(header_end.max(self.records_start) + records_len, 0);
+                self.out.copy_within(records, header_end);
+                self.out.truncate(header_end + records_len);
+            }
+
+            self.out[self.frame_start..header_end].copy_from_slice(&header.bytes);
+        });
     }
 }
 
 /// Answers a pull now if possible. Otherwise the response follows when messages arrive, when the
-/// waiting time ends, or when the messages are read from disk.
+/// suspend timeout expires, or when the messages have been read from disk.
 pub(crate) fn serve(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -180,13 +192,12 @@ pub(crate) fn serve(
                 let refusal = RemotingCommand::from(RequestError::from(exceeded));
                 return refusal.reply_to(&job.reply_key()).encode(out);
             }
-            let wait = job.suspend_timeout.unwrap_or_default();
-            if let Some(job) = broker
-                .suspended_polls
-                .hold(connection, job, Instant::now() + wait)
-            {
-                // The pull was not kept, because a message arrived meanwhile or the connection is
-                // closed. Try once more, without waiting.
+
+            let timeout = job.suspend_timeout.unwrap_or_default();
+            let deadline = Instant::now() + timeout;
+            if let Some(job) = broker.suspended_polls.hold(connection, job, deadline) {
+                // The pull was not suspended, because a message arrived meanwhile or the connection
+                // is closed. Try once more, without waiting.
                 if let PullAttemptOutcome::Cold(job) = run(broker, connection, job, out, false) {
                     read_cold(broker, connection, job);
                 }
@@ -198,38 +209,33 @@ pub(crate) fn serve(
 /// Retries the pulls that wait for a queue, because its offset was reset or its topic was deleted.
 pub(crate) fn wake(broker: &Arc<BrokerState>, topic: &str, queue_id: i32) {
     if let Some(queue) = broker.store.find_queue(topic, queue_id) {
-        let woken = broker.suspended_polls.wake_queue(&queue);
-        if !woken.is_empty() {
-            resume_on_blocking_pool(broker, woken);
+        let pulls = broker.suspended_polls.wake_queue(&queue);
+        if !pulls.is_empty() {
+            resume_on_blocking_pool(broker, pulls);
         }
     }
 }
 
 /// Retries pulls on a thread that may block, because many of them would delay the caller.
-pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
+pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, pulls: Vec<SuspendedPull>) {
     let state = Arc::clone(broker);
     let runtime = broker.pools.admin_requests.runtime();
-    runtime.spawn_blocking(move || resume(&state, woken));
+    runtime.spawn_blocking(move || resume(&state, pulls));
 }
 
-/// Retries waiting pulls, because a message arrived or their waiting time is over.
-pub(crate) fn resume(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
+/// Retries suspended pulls, because a message has arrived or their timeout has expired.
+pub(crate) fn resume(broker: &Arc<BrokerState>, pulls: Vec<SuspendedPull>) {
     let mut out = RESPONSE.take();
-    for suspended in woken {
+    for pull in pulls {
         out.clear();
-        match run(
-            broker,
-            &suspended.connection,
-            suspended.request,
-            &mut out,
-            false,
-        ) {
+        match run(broker, &pull.connection, pull.request, &mut out, false) {
             PullAttemptOutcome::Answered | PullAttemptOutcome::Wait(_) => {
-                suspended.connection.send_encoded(&out);
+                pull.connection.send_encoded(&out);
             }
-            PullAttemptOutcome::Cold(job) => read_cold(broker, &suspended.connection, job),
+            PullAttemptOutcome::Cold(job) => read_cold(broker, &pull.connection, job),
         }
     }
+
     if out.capacity() <= SMALL_BYTES {
         RESPONSE.set(out);
     }
@@ -243,8 +249,8 @@ pub(crate) fn cold_read_limits(config: &BrokerConfig) -> ColdReadLimits {
     }
 }
 
-/// Whether this pull asks for an old message, and its group has read too many of them. May read
-/// from disk.
+/// Whether this pull asks for a message that is not in memory, and its group has exceeded the limit
+/// of such cold reads. May read from disk.
 fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
     let config = broker.node.config();
     let now = broker.node.clock.monotonic();
@@ -255,11 +261,12 @@ fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> 
             .is_over_limit(&job.group, cold_read_limits(&config), now)
         && broker
             .is_in_memory(job.topic.name(), job.queue.queue_id(), job.queue_offset)
-            .is_ok_and(|found| found == Some(false))
+            .is_ok_and(|is_in_memory| is_in_memory == Some(false))
 }
 
-/// Slows down a group that has read too much. A push consumer is told to try again later. A pull
-/// consumer may not do that, so its pull waits and then gets one message.
+/// Slows down a group that has read too much cold data. A push consumer gets SYSTEM_BUSY and
+/// retries later. A pull consumer might not retry, so its pull is delayed and then gets one
+/// message.
 fn throttle(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -267,8 +274,8 @@ fn throttle(
 ) {
     let members = broker.clients.consumers.group(&job.group);
     let is_push = members.is_some_and(|members| !members.is_pull());
-    let permit = Arc::clone(&broker.cold_reads.waiting_pull_permits).try_acquire_owned();
-    let permit = match permit {
+    let acquired_permit = Arc::clone(&broker.cold_reads.waiting_pull_permits).try_acquire_owned();
+    let permit = match acquired_permit {
         Ok(permit) if !is_push => permit,
         _ => {
             let busy = RemotingCommand::error(
@@ -279,6 +286,7 @@ fn throttle(
             return;
         }
     };
+
     job.max_message_count = 1;
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
@@ -290,11 +298,13 @@ fn throttle(
     });
 }
 
+/// Starts the first attempt to read the messages of a pull from disk.
 fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: ValidatedPullRequest) {
     read_from_disk(broker, connection, job, false, None);
 }
 
-/// Reads the messages of a pull again when there is room for this many bytes.
+/// Waits until the connection and the memory budget have room for a response of `bytes`, and then
+/// reads the messages of the pull again. Responds with SYSTEM_BUSY if the wait fails.
 fn wait_for_room(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -305,17 +315,19 @@ fn wait_for_room(
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     let runtime = broker.pools.admin_requests.runtime().clone();
+
     runtime.spawn(async move {
-        let room = async {
+        let acquire_room = async {
             let _permit = permit.ok()?;
             let turn = connection.response_turn().await?;
             let memory = broker.node.memory.responses.reserve(bytes).await;
-            Some(PullResponseMemoryPermit {
+            Some(ResponsePermit {
                 large_response_permit: turn,
                 memory,
             })
         };
-        if let Ok(Some(room)) = tokio::time::timeout(MAX_MEMORY_WAIT, room).await {
+
+        if let Ok(Some(room)) = tokio::time::timeout(MAX_MEMORY_WAIT, acquire_room).await {
             job.max_bytes = job.max_bytes.min(bytes);
             read_from_disk(&broker, &connection, job, true, Some(room));
         } else {
@@ -326,8 +338,8 @@ fn wait_for_room(
     });
 }
 
-/// The request to the store. Under pressure it asks only for a batch that needs no reservation, or
-/// for one message.
+/// The store request for a pull. Under memory pressure, it asks only for a batch that is too small
+/// to need a reservation, or for one message.
 fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> GetMessageRequest<'j> {
     let mut request = job.request();
     if broker.node.memory.responses.is_under_pressure() {
@@ -336,8 +348,11 @@ fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> Get
     request
 }
 
-/// Under pressure: the size of the first message of a read, if that needs a reservation. So it is
-/// not read from disk only to be dropped. With a filter the size is unknown. May read from disk.
+/// The number of bytes to reserve before reading from disk, so that a message is not read only to
+/// be dropped: the size of the first message of the request.
+///
+/// Returns `None` if there is no memory pressure, if that message needs no reservation, or if a
+/// filter makes its size unknown. May read from disk.
 pub(crate) fn bytes_to_reserve(
     broker: &BrokerState,
     request: &GetMessageRequest<'_>,
@@ -346,64 +361,107 @@ pub(crate) fn bytes_to_reserve(
     if !is_unfiltered || !broker.node.memory.responses.is_under_pressure() {
         return None;
     }
+
     let units =
         broker
             .store
             .query_consume_queue(request.topic, request.queue_id, request.offset, 1);
     let (phy_offset, size, _) = *units.ok()?.first()?;
     let size = usize::try_from(size).ok()?;
-    // A unit that only fills a gap of the queue is longer than any log file.
+    // A queue entry that only fills a gap has a size larger than any log file.
     let is_record = phy_offset >= 0 && size as u64 <= broker.store.segment_size();
     (is_record && size > SMALL_BYTES).then_some(size)
 }
 
-/// `has_waited`: the group was slowed down, and this pull is answered now in any case.
+/// Reads the messages of a pull on a blocking thread, and sends the response.
+///
+/// `has_waited` is true if the pull has already been delayed, and must not be throttled again.
+/// `room` is set if the pull has already obtained the resources for a large response.
 fn read_from_disk(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     has_waited: bool,
-    room: Option<PullResponseMemoryPermit>,
+    room: Option<ResponsePermit>,
 ) {
     let busy = RemotingCommand::error(
         response_code::SYSTEM_BUSY,
         "[OVERLOAD]too many reads from disk",
     )
     .reply_to(&job.reply_key());
-    let reader = Arc::clone(broker);
-    let waiting = Arc::clone(connection);
-    let taken = broker.pools.cold_reads.run(move || {
-        if !waiting.is_open() {
-            return;
-        }
-        if !has_waited && exceeds_cold_read_limit(&reader, &job) {
-            return throttle(&reader, &waiting, job);
-        }
-        if room.is_none() && let Some(bytes) = bytes_to_reserve(&reader, &job.request()) {
-            return wait_for_room(&reader, &waiting, job, bytes);
-        }
-        let mut out = BytesMut::new();
-        let draft = PullResponseFrameWriter::begin(&mut out, &job);
-        let begun = Instant::now();
-        let request = store_request(&reader, &job);
-        let mut result = reader.store.get_message_cold(&request, draft.out);
-        let took = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        reader.node.stats.get_time(took);
-        if result.suggest_pulling_from_slave
-            && result.message_count > 0
-            && reader.node.config().cold_data_flow_control_enable
-        {
-            let clock = &reader.node.clock;
-            let now = clock.monotonic();
-            let now_ms = clock.now_ms();
-            reader.cold_reads.add(&job.group, result.total_bytes, now, now_ms);
-        }
-        let first_new = outlived_log(&job, &result)
-            .then(|| reader.store.first_offset_since_promotion(&job.queue));
-        if let Some(Err(_)) = first_new {
-            result.status = GetMessageStatus::ServiceNotAvailable;
-            result.next_begin_offset = job.queue_offset;
-        } else if let Some(Ok(Some(next))) = first_new {
+
+    let state = Arc::clone(broker);
+    let client_connection = Arc::clone(connection);
+    let is_accepted = broker.pools.cold_reads.run(move || {
+        read_blocking(&state, &client_connection, job, has_waited, room);
+    });
+    if !is_accepted {
+        connection.send(&busy);
+    }
+}
+
+/// The part of [`read_from_disk`] that runs on the blocking thread.
+#[inline]
+fn read_blocking(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    job: ValidatedPullRequest,
+    has_waited: bool,
+    room: Option<ResponsePermit>,
+) {
+    if !connection.is_open() {
+        return;
+    }
+    if !has_waited && exceeds_cold_read_limit(broker, &job) {
+        return throttle(broker, connection, job);
+    }
+    if room.is_none()
+        && let Some(bytes) = bytes_to_reserve(broker, &job.request())
+    {
+        return wait_for_room(broker, connection, job, bytes);
+    }
+
+    let mut out = BytesMut::new();
+    let draft = ResponseDraft::begin(&mut out, &job);
+    let started_at = Instant::now();
+    let request = store_request(broker, &job);
+    let mut result = broker.store.get_message_cold(&request, draft.out);
+    let elapsed_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+    broker.node.stats.get_time(elapsed_ms);
+
+    record_cold_read(broker, &job, &result);
+    if has_read_lost_messages(&job, &result) {
+        rewind_to_promotion(broker, &job, &mut result);
+    }
+
+    answer(broker, connection, job, &result, draft, room);
+    connection.send_encoded(&out);
+}
+
+/// Charges a read from the old part of the log to the cold read limit of the pull's group.
+#[inline]
+fn record_cold_read(broker: &BrokerState, job: &ValidatedPullRequest, result: &GetMessageResult) {
+    let has_cold_messages = result.suggest_pulling_from_slave && result.message_count > 0;
+    if has_cold_messages && broker.node.config().cold_data_flow_control_enable {
+        let clock = &broker.node.clock;
+        let now = clock.monotonic();
+        let now_ms = clock.now_ms();
+        broker
+            .cold_reads
+            .add(&job.group, result.total_bytes, now, now_ms);
+    }
+}
+
+/// Changes the result for a consumer that has read lost messages, so that it continues with the
+/// first message that was stored since this broker became master. May read from disk.
+#[cold]
+fn rewind_to_promotion(
+    broker: &BrokerState,
+    job: &ValidatedPullRequest,
+    result: &mut GetMessageResult,
+) {
+    match broker.store.first_offset_since_promotion(&job.queue) {
+        Ok(Some(next)) => {
             tracing::warn!(
                 group = &*job.group,
                 topic = job.topic.name(),
@@ -414,14 +472,16 @@ fn read_from_disk(
             );
             result.next_begin_offset = next;
         }
-        answer(&reader, &waiting, job, &result, draft, room);
-        waiting.send_encoded(&out);
-    });
-    if !taken {
-        connection.send(&busy);
+        Ok(None) => {}
+        Err(_) => {
+            result.status = GetMessageStatus::ServiceNotAvailable;
+            result.next_begin_offset = job.queue_offset;
+        }
     }
 }
 
+/// Tries to answer a pull from memory, without blocking. The outcome is
+/// [`PullAttemptOutcome::Wait`] only if `may_wait` is set.
 fn run(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -429,20 +489,10 @@ fn run(
     out: &mut BytesMut,
     may_wait: bool,
 ) -> PullAttemptOutcome {
-    let offsets = &broker.metadata.offsets;
-    let reset = offsets.take_reset(&job.group, job.topic.name(), job.queue.queue_id());
-    // A consumer that has started after the reset is at its target already.
-    let moved_to = match reset {
-        Some(target) => {
-            forks::advance(broker, &job, target);
-            Some(target).filter(|target| *target != job.request().offset)
-        }
-        None => forks::resume_offset(&job),
-    };
-    if let Some(target) = moved_to {
+    if let Some(target) = moved_offset(broker, &job) {
         let min_offset = job.queue.min_offset();
         let max_offset = job.queue.max_offset();
-        PullResponseFrameWriter::begin(out, &job).finish(&response(
+        ResponseDraft::begin(out, &job).finish(&response(
             &job,
             response_code::PULL_OFFSET_MOVED,
             "OFFSET_RESET",
@@ -451,22 +501,21 @@ fn run(
         ));
         return PullAttemptOutcome::Answered;
     }
-    let draft = PullResponseFrameWriter::begin(out, &job);
-    let result =
-        match broker
-            .store
-            .get_message(Some(&job.queue), &store_request(broker, &job), draft.out)
-        {
-            NonBlockingGetOutcome::Cold => {
-                draft.discard();
-                return PullAttemptOutcome::Cold(job);
-            }
-            NonBlockingGetOutcome::Done(result) if outlived_log(&job, &result) => {
-                draft.discard();
-                return PullAttemptOutcome::Cold(job);
-            }
-            NonBlockingGetOutcome::Done(result) => result,
-        };
+
+    let draft = ResponseDraft::begin(out, &job);
+    let request = store_request(broker, &job);
+    let result = match broker
+        .store
+        .get_message(Some(&job.queue), &request, draft.out)
+    {
+        NonBlockingGetOutcome::Done(result) if !has_read_lost_messages(&job, &result) => result,
+        // Finding the new offset of a consumer that has read lost messages may need the disk too.
+        NonBlockingGetOutcome::Done(_) | NonBlockingGetOutcome::Cold => {
+            draft.discard();
+            return PullAttemptOutcome::Cold(job);
+        }
+    };
+
     if may_wait
         && job.suspend_timeout.is_some()
         && verdict(broker, &job, &result).code == response_code::PULL_NOT_FOUND
@@ -475,24 +524,41 @@ fn run(
         draft.discard();
         return PullAttemptOutcome::Wait(job);
     }
+
     answer(broker, connection, job, &result, draft, None);
     PullAttemptOutcome::Answered
 }
 
-/// Whether the consumer was running while this master lost messages that it had read. Upstream
-/// sends it to the end of the queue, past the messages that came since
+/// The offset to which the consumer must move instead of reading, because its offset was reset or
+/// lies past a fork of the log. A pending reset is consumed by this call.
+#[inline]
+fn moved_offset(broker: &BrokerState, job: &ValidatedPullRequest) -> Option<i64> {
+    let offsets = &broker.metadata.offsets;
+    let Some(target) = offsets.take_reset(&job.group, job.topic.name(), job.queue.queue_id())
+    else {
+        return forks::resume_offset(job);
+    };
+
+    forks::advance(broker, job, target);
+    // A consumer that has started after the reset is at the target already.
+    (target != job.request().offset).then_some(target)
+}
+
+/// Whether the consumer has read messages that this master has since lost. Upstream moves such a
+/// consumer to the end of the queue, which skips the messages that have arrived since
 /// (`DefaultMessageStore.getMessage`).
-fn outlived_log(job: &ValidatedPullRequest, result: &GetMessageResult) -> bool {
+fn has_read_lost_messages(job: &ValidatedPullRequest, result: &GetMessageResult) -> bool {
     job.has_committed_past_queue_end && result.status == GetMessageStatus::OffsetOverflowBadly
 }
 
-/// Response code and remark of a store's status (upstream `PullMessageProcessor`).
-fn code(result: &GetMessageResult, requested: i64) -> (i32, &'static str) {
-    let empty = if requested == 0 {
+/// The response code and the remark for the status of a read (upstream `PullMessageProcessor`).
+fn code_and_remark(result: &GetMessageResult, requested_offset: i64) -> (i32, &'static str) {
+    let empty_queue_code = if requested_offset == 0 {
         response_code::PULL_NOT_FOUND
     } else {
         response_code::PULL_OFFSET_MOVED
     };
+
     match result.status {
         GetMessageStatus::Found => (response_code::SUCCESS, "FOUND"),
         GetMessageStatus::NoMatchedMessage => {
@@ -506,8 +572,8 @@ fn code(result: &GetMessageResult, requested: i64) -> (i32, &'static str) {
             (response_code::PULL_NOT_FOUND, "OFFSET_OVERFLOW_ONE")
         }
         GetMessageStatus::OffsetFoundNull => (response_code::PULL_NOT_FOUND, "OFFSET_FOUND_NULL"),
-        GetMessageStatus::NoMessageInQueue => (empty, "NO_MESSAGE_IN_QUEUE"),
-        GetMessageStatus::NoMatchedLogicQueue => (empty, "NO_MATCHED_LOGIC_QUEUE"),
+        GetMessageStatus::NoMessageInQueue => (empty_queue_code, "NO_MESSAGE_IN_QUEUE"),
+        GetMessageStatus::NoMatchedLogicQueue => (empty_queue_code, "NO_MATCHED_LOGIC_QUEUE"),
         GetMessageStatus::OffsetTooSmall => (response_code::PULL_OFFSET_MOVED, "OFFSET_TOO_SMALL"),
         GetMessageStatus::OffsetOverflowBadly => {
             (response_code::PULL_OFFSET_MOVED, "OFFSET_OVERFLOW_BADLY")
@@ -518,51 +584,54 @@ fn code(result: &GetMessageResult, requested: i64) -> (i32, &'static str) {
     }
 }
 
-/// The fields of a pull's response, without the messages.
+/// The header fields of a pull's response that tell the consumer how to continue.
 #[derive(Debug, PartialEq, Eq)]
-struct PullResponseHeaderFields {
+struct PullVerdict {
     code: i32,
     remark: &'static str,
     suggested_broker_id: i64,
     next_begin_offset: i64,
 }
 
+/// Decides how to respond to a pull, given the result of the read and the role of this broker.
 fn verdict(
     broker: &BrokerState,
     job: &ValidatedPullRequest,
     result: &GetMessageResult,
-) -> PullResponseHeaderFields {
-    let (code, remark) = code(result, job.queue_offset);
-    let lags = result.suggest_pulling_from_slave;
-    let verdict = PullResponseHeaderFields {
+) -> PullVerdict {
+    let (code, remark) = code_and_remark(result, job.queue_offset);
+    let (id_for_slow_consumer, default_id) = job.suggested_broker_ids;
+    let verdict = PullVerdict {
         code,
         remark,
-        suggested_broker_id: if lags {
-            job.suggested_broker_ids.0
+        suggested_broker_id: if result.suggest_pulling_from_slave {
+            id_for_slow_consumer
         } else {
-            job.suggested_broker_ids.1
+            default_id
         },
         next_begin_offset: result.next_begin_offset,
     };
+
     match broker.node.role.role() {
-        ReplicaRole::Slave => on_a_slave(
+        ReplicaRole::Slave => adapt_for_slave(
             verdict,
             result,
             job.queue_offset,
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
+        // Like a slave, a master that may be behind the consumer must not rewind it.
         _ if verdict.next_begin_offset < job.queue_offset
             && may_have_read_elsewhere(broker, job) =>
         {
-            on_a_slave(verdict, result, job.queue_offset, false, false)
+            adapt_for_slave(verdict, result, job.queue_offset, false, false)
         }
         _ => verdict,
     }
 }
 
-/// Whether a consumer may rightly be ahead of this master: at its successor, or at a follower that
-/// shows committed messages sooner.
+/// Whether a consumer may legitimately be ahead of this master, because it has read from the
+/// master's successor, or from a follower that exposes committed messages sooner.
 #[cold]
 fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
     crate::forward::may_be_replaced(broker) || job.queue_offset <= job.queue.end_offset()
@@ -575,44 +644,47 @@ fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> 
 /// consumer retries there at once.
 ///
 /// Only the master knows whether an offset is outside the queue: a slave may be behind, and its
-/// copy may start later. So the slave does not correct offsets, unless `checks` is set (upstream
-/// `nextOffsetCorrection`).
-fn on_a_slave(
-    verdict: PullResponseHeaderFields,
+/// copy may start later. So the slave does not correct offsets, unless `corrects_offsets` is set
+/// (upstream `nextOffsetCorrection`).
+fn adapt_for_slave(
+    verdict: PullVerdict,
     result: &GetMessageResult,
-    requested: i64,
-    master_answers: bool,
-    checks: bool,
-) -> PullResponseHeaderFields {
-    let outside = matches!(
+    requested_offset: i64,
+    is_master_reachable: bool,
+    corrects_offsets: bool,
+) -> PullVerdict {
+    let is_outside_queue = matches!(
         result.status,
         GetMessageStatus::OffsetTooSmall
             | GetMessageStatus::OffsetOverflowBadly
             | GetMessageStatus::NoMessageInQueue
             | GetMessageStatus::NoMatchedLogicQueue
     );
-    let next_begin_offset = if outside && !checks {
-        requested
+    let next_begin_offset = if is_outside_queue && !corrects_offsets {
+        requested_offset
     } else {
         verdict.next_begin_offset
     };
-    if master_answers && !result.suggest_pulling_from_slave {
+
+    if is_master_reachable && !result.suggest_pulling_from_slave {
         let code = match result.status {
             GetMessageStatus::Found => verdict.code,
             _ => response_code::PULL_RETRY_IMMEDIATELY,
         };
-        return PullResponseHeaderFields {
+        return PullVerdict {
             code,
             suggested_broker_id: MASTER_ID,
             next_begin_offset,
             ..verdict
         };
     }
+
     // The slave may receive the missing messages later, so the pull waits as it does at the end of
     // a queue.
-    let waits = outside && !checks && result.status != GetMessageStatus::OffsetTooSmall;
-    PullResponseHeaderFields {
-        code: if waits {
+    let should_wait =
+        is_outside_queue && !corrects_offsets && result.status != GetMessageStatus::OffsetTooSmall;
+    PullVerdict {
+        code: if should_wait {
             response_code::PULL_NOT_FOUND
         } else {
             verdict.code
@@ -622,14 +694,18 @@ fn on_a_slave(
     }
 }
 
-/// Finishes the response in its draft, or sends it past the output, or lets it wait for room.
+/// Responds to a pull whose records are in `draft`.
+///
+/// A small response is finished in the output buffer. A large response is sent directly on the
+/// connection, with records that other responses can share. If there is no room for a large
+/// response, it is discarded, and the pull waits for room.
 fn answer(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
     result: &GetMessageResult,
-    mut draft: PullResponseFrameWriter<'_>,
-    room: Option<PullResponseMemoryPermit>,
+    mut draft: ResponseDraft<'_>,
+    room: Option<ResponsePermit>,
 ) {
     // A pull that waits for room reads this many bytes from the store again.
     let stored_bytes = draft.records_len();
@@ -637,6 +713,8 @@ fn answer(
         draft.strip_namespace(namespace);
     }
     let bytes = draft.records_len();
+
+    // A small response stays in the output buffer.
     let pool = &broker.node.memory.responses;
     let needs_no_room = if pool.is_under_pressure() {
         bytes == 0 || bytes <= SMALL_BYTES && !connection.is_congested()
@@ -644,49 +722,57 @@ fn answer(
         bytes <= LARGE_BYTES
     };
     if needs_no_room && room.is_none() {
-        return draft.finish(&count_response(broker, &job, result, bytes));
+        return draft.finish(&record_delivery(broker, &job, result, bytes));
     }
-    let (turn, granted) = room
+
+    // A large response needs its turn on the connection.
+    let (turn, reserved_memory) = room
         .map(|room| (room.large_response_permit, room.memory))
         .unzip();
     let Some(_turn) = turn.or_else(|| connection.try_response_turn()) else {
         draft.discard();
         return wait_for_room(broker, connection, job, stored_bytes);
     };
-    let shared = &broker.pools.shared_response_buffers;
+
+    // Share the records of an identical response, or reserve memory for these records.
+    let shared_buffers = &broker.pools.shared_response_buffers;
     let key = (Arc::as_ptr(&job.queue) as usize, result.next_begin_offset);
-    let records = if let Some(records) = shared.find(&key, &draft.out[draft.records_start..]) {
-        draft.discard();
-        records
-    } else if let Some(memory) = granted.or_else(|| pool.try_reserve(bytes)) {
-        shared.insert(key, draft.into_records(memory))
-    } else {
-        draft.discard();
-        return wait_for_room(broker, connection, job, stored_bytes);
-    };
+    let records =
+        if let Some(records) = shared_buffers.find(&key, &draft.out[draft.records_start..]) {
+            draft.discard();
+            records
+        } else if let Some(memory) = reserved_memory.or_else(|| pool.try_reserve(bytes)) {
+            shared_buffers.insert(key, draft.into_records(memory))
+        } else {
+            draft.discard();
+            return wait_for_room(broker, connection, job, stored_bytes);
+        };
+
     let mut head = BytesMut::new();
     encode_pull_response(
         &mut head,
-        &count_response(broker, &job, result, bytes),
+        &record_delivery(broker, &job, result, bytes),
         bytes,
     );
     connection.send_with_body(&head, records);
 }
 
-/// The header of a response with `bytes` of records, which count as delivered from now on.
-fn count_response(
+/// Records the delivery of `bytes` of records in the statistics, quotas and pull offsets, and
+/// returns the header of the response.
+fn record_delivery(
     broker: &BrokerState,
     job: &ValidatedPullRequest,
     result: &GetMessageResult,
     bytes: usize,
 ) -> OutgoingPullResponseHeader<'static> {
-    let PullResponseHeaderFields {
+    let PullVerdict {
         code,
         remark,
         suggested_broker_id,
         next_begin_offset,
     } = verdict(broker, job, result);
     forks::advance(broker, job, next_begin_offset);
+
     if result.message_count > 0 {
         broker.node.stats.get(
             &job.topic.group_stats(&broker.node.stats, &job.group),
@@ -705,26 +791,28 @@ fn count_response(
     } else {
         broker.node.stats.get_missed();
     }
+
     let offsets = (next_begin_offset, result.min_offset, result.max_offset);
     response(job, code, remark, suggested_broker_id, offsets)
 }
 
+/// Builds the header of the response to a pull.
 fn response<'a>(
     job: &ValidatedPullRequest,
     code: i32,
     remark: &'a str,
-    suggest: i64,
-    (next, min, max): (i64, i64, i64),
+    suggested_broker_id: i64,
+    (next_begin_offset, min_offset, max_offset): (i64, i64, i64),
 ) -> OutgoingPullResponseHeader<'a> {
     OutgoingPullResponseHeader {
         opaque: job.opaque,
         serialize_type: job.serialize_type,
         code,
         remark: Some(remark),
-        suggest_which_broker_id: suggest,
-        next_begin_offset: next,
-        min_offset: min,
-        max_offset: max,
+        suggest_which_broker_id: suggested_broker_id,
+        next_begin_offset,
+        min_offset,
+        max_offset,
         topic_sys_flag: job.topic.config.topic_sys_flag,
         group_sys_flag: 0,
     }

@@ -13,11 +13,11 @@ use remoting::Connection;
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
-/// Serves a checked pull, now or when the pulls before it are paid for. A pull that has waited is
-/// not held back again, so that each queue gets its turn.
+/// Serves a validated pull, after a delay if earlier pulls have used up the quota. A pull that has
+/// been delayed is not delayed again, so that each queue gets its turn.
 pub(crate) fn serve_pull(
     broker: &Arc<BrokerState>,
-    (connection, slots): (&Arc<Connection>, &ConnectionQuotaPermits),
+    (connection, connection_permits): (&Arc<Connection>, &ConnectionQuotaPermits),
     principal: &Principal,
     mut job: ValidatedPullRequest,
     out: &mut BytesMut,
@@ -26,17 +26,19 @@ pub(crate) fn serve_pull(
     let quotas = job.quotas();
     let mut delay = Duration::ZERO;
     if !quotas.is_empty() {
-        quotas.admit_connection(slots)?;
+        quotas.admit_connection(connection_permits)?;
         let max_delay = job.suspend_timeout.unwrap_or_default().max(MAX_DELAY);
         delay = quotas.admit_poll(max_delay, broker.node.clock.monotonic())?;
-        let messages = u32::try_from(quotas.limit(QuotaKind::MessagesOut)).unwrap_or(u32::MAX);
+        let max_messages = u32::try_from(quotas.limit(QuotaKind::MessagesOut)).unwrap_or(u32::MAX);
         job.max_bytes = job.max_bytes.min(quotas.limit(QuotaKind::BytesOut));
-        job.max_message_count = job.max_message_count.min(messages);
+        job.max_message_count = job.max_message_count.min(max_messages);
     }
+
     if delay.is_zero() {
         super::serve(broker, connection, job, out);
         return Ok(());
     }
+
     job.admit_waiting()?;
     job.suspend_timeout = job.suspend_timeout.and_then(|time| time.checked_sub(delay));
     let broker = Arc::clone(broker);

@@ -1,21 +1,22 @@
 //! Checks whether a pull is allowed (upstream `PullMessageProcessor`), and finds its subscription,
-//! which the pull contains or its group has registered.
+//! which is either in the request or registered by the group's heartbeats.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::filter::{MAX_TAG_EXPRESSION_BYTES, SUBSCRIBE_ALL, SubscriptionFilter};
-use broker_core::longpolling::ValidatedPullRequest;
-use broker_core::metadata::topic::perm;
+use broker_core::longpolling::{ForkAhead, ValidatedPullRequest};
+use broker_core::metadata::topic::{Topic, perm};
 use broker_core::node::role::ReplicaRole;
 use config::broker::BrokerConfig;
-use protocol::body::SubscriptionData;
+use protocol::body::{SubscriptionData, SubscriptionGroupConfig};
 use protocol::pull::PullHeader;
 use protocol::static_topic::LOGICAL_FIELD;
 use protocol::{RemotingCommand, lite, request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
+use store::ConsumeQueue;
 
 use super::forks::Consumer;
 use crate::append::static_topics::physical_queue;
@@ -34,11 +35,11 @@ const TAG: &str = "TAG";
 const SQL92: &str = "SQL92";
 /// Longest wait that a pull may ask for; clients ask for 15 to 20 s and give up after 30 s.
 const MAX_SUSPEND: Duration = Duration::from_secs(120);
-/// Longest wait of a pull whose consumer has more read than consumed, because a filter skipped
-/// messages. A push consumer commits the skipped ones only when a pull brings nothing, and until
-/// then they look like a backlog.
+/// Longest wait of a pull whose offset is ahead of the committed offset because a filter skipped
+/// messages. A push consumer commits past skipped messages only when a pull returns nothing, and
+/// until then they look like a backlog.
 const MAX_SUSPEND_AFTER_SKIPPED: Duration = Duration::from_secs(1);
-/// Bit of the forbidden table that stands for reading (upstream `PermName.INDEX_PERM_READ`).
+/// The bit in a group's forbidden table that forbids reading (upstream `PermName.INDEX_PERM_READ`).
 pub(crate) const READ_FORBIDDEN_BIT: u32 = 2;
 
 struct PullRequest<'a> {
@@ -56,8 +57,8 @@ impl AccessControlledRequest for PullRequest<'_> {
     }
 }
 
-/// Checks a pull in the same order as upstream `PullMessageProcessor` and returns what has to be
-/// read.
+/// Validates a pull in the same order as upstream `PullMessageProcessor`, commits the offset that
+/// it carries, and returns what has to be read.
 pub(crate) fn check(
     broker: &Arc<BrokerState>,
     connection: &Connection,
@@ -70,73 +71,14 @@ pub(crate) fn check(
         header: PullHeader::parse(&request.header)?,
     })?;
     let header = &pull.header;
-    let role = broker.node.role.role();
-    let may_read = match role {
-        ReplicaRole::Master => true,
-        // Name servers may show this slave in its master's place.
-        ReplicaRole::Slave if config.enable_slave_acting_master => {
-            config.slave_read_enable || !broker.metadata_sync.is_master_reachable()
-        }
-        ReplicaRole::Slave => config.slave_read_enable,
-        ReplicaRole::Undecided => false,
-    };
-    if !may_read {
-        return Err(match role {
-            ReplicaRole::Slave => RequestError::new(
-                response_code::SYSTEM_BUSY,
-                "[REJECTREQUEST]system busy, start flow control for a while: this slave serves no pulls (slaveReadEnable)",
-            ),
-            _ => broker.not_master().into(),
-        });
-    }
-    if !perm::is_readable(config.broker_permission) {
-        return Err(RequestError::forbidden(
-            forbidden::BROKER,
-            format!(
-                "the broker[{}] pulling message is forbidden",
-                broker.node.settings.advertised_ip
-            ),
-        ));
-    }
-    if request.header.code == request_code::LITE_PULL_MESSAGE && !config.lite_pull_message_enable {
-        return Err(RequestError::forbidden(
-            forbidden::BROKER,
-            format!(
-                "the broker[{}] for lite pull consumer is forbidden",
-                broker.node.settings.advertised_ip
-            ),
-        ));
-    }
     let group = &*header.consumer_group;
-    let Some(group_config) = broker
-        .metadata
-        .groups
-        .find_or_create(group, config.auto_create_subscription_group)
-    else {
-        return Err(RequestError::new(
-            response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
-            format!("subscription group [{group}] does not exist"),
-        ));
-    };
-    broker.clients.forced_rebalances.note_pull(group);
-    if !group_config.consume_enable {
-        return Err(RequestError::forbidden(
-            forbidden::GROUP,
-            format!("subscription group no permission, {group}"),
-        ));
-    }
-    let Some(topic) = broker.metadata.topics.get(&header.topic) else {
-        return Err(RequestError::new(
-            response_code::TOPIC_NOT_EXIST,
-            format!("topic[{}] not exist, apply first please!", header.topic),
-        ));
-    };
-    if !perm::is_readable(topic.config.perm) {
-        return Err(RequestError::forbidden(
-            forbidden::TOPIC,
-            format!("the topic[{}] pulling message is forbidden", header.topic),
-        ));
-    }
+
+    let role = broker.node.role.role();
+    check_role(broker, config, role)?;
+    check_broker_permission(broker, config, request.header.code)?;
+    let group_config = consumable_group(broker, config, group)?;
+    let topic = readable_topic(broker, &header.topic)?;
+
     let queue_id = match &topic.config.mapping_detail {
         Some(mapping) => {
             let field = request.header.ext_get(LOGICAL_FIELD);
@@ -156,47 +98,19 @@ pub(crate) fn check(
             ),
         ));
     }
+
     broker
         .metadata
         .offsets
         .check_room(config, group, &header.topic)?;
     let filter = subscription(broker, connection, header, config)?;
-    let queue = match topic.queue(&broker.store, queue_id) {
-        Some(Ok(queue)) => Arc::clone(queue),
-        Some(Err(error)) => {
-            return Err(RequestError::new(
-                response_code::SYSTEM_ERROR,
-                error.to_string(),
-            ));
-        }
-        None => {
-            return Err(RequestError::new(
-                response_code::SYSTEM_ERROR,
-                "no such queue",
-            ));
-        }
-    };
-    let commits = header.sys_flag & flag::COMMIT_OFFSET != 0 && role == ReplicaRole::Master;
-    let has_committed_past_end = commits && header.commit_offset > queue.max_offset();
-    let fork = if broker.state_log.forks().is_empty() {
-        None
-    } else {
-        let consumer = Consumer {
-            group,
-            topic: &header.topic,
-            queue_id,
-            connection_id: connection.id(),
-            address: principal.address(),
-        };
-        let has_commit_flag = header.sys_flag & flag::COMMIT_OFFSET != 0;
-        consumer.fork_ahead(
-            broker,
-            header.queue_offset,
-            header.commit_offset,
-            has_commit_flag,
-        )
-    };
-    if commits {
+    let queue = open_queue(broker, &topic, queue_id)?;
+
+    // The commit must not move the offset past a fork that the consumer has yet to cross.
+    let should_commit = header.sys_flag & flag::COMMIT_OFFSET != 0 && role == ReplicaRole::Master;
+    let has_committed_past_end = should_commit && header.commit_offset > queue.max_offset();
+    let fork = fork_ahead(broker, connection, principal, header, queue_id);
+    if should_commit {
         let limit = fork
             .as_ref()
             .map_or(i64::MAX, |ahead| ahead.fork.end_offset);
@@ -206,20 +120,8 @@ pub(crate) fn check(
             .offsets
             .commit(group, &header.topic, queue_id, offset);
     }
-    let suspend = (header.sys_flag & flag::SUSPEND != 0).then(|| {
-        let asked = if config.long_polling_enable {
-            header.suspend_timeout_millis
-        } else {
-            config.short_polling_time_mills
-        };
-        let longest = if has_skipped(broker, header, &filter) {
-            MAX_SUSPEND_AFTER_SKIPPED
-        } else {
-            MAX_SUSPEND
-        };
-        Duration::from_millis(u64::try_from(asked).unwrap_or(0)).min(longest)
-    });
-    let full = broker.suspended_polls.len() >= usize::try_from(config.max_long_polls).unwrap_or(0);
+
+    let suspend_timeout = suspend_timeout(broker, config, header, &filter);
     let suggested_broker_ids = if config.slave_read_enable {
         (
             group_config.which_broker_when_consume_slowly,
@@ -228,6 +130,7 @@ pub(crate) fn check(
     } else {
         (0, 0)
     };
+
     Ok(ValidatedPullRequest {
         opaque: request.header.opaque,
         serialize_type: request.serialize_type,
@@ -248,7 +151,7 @@ pub(crate) fn check(
             .reserve(&broker.node.memory)
             .ok_or_else(no_memory_for_poll)?,
         filter,
-        suspend_timeout: suspend.filter(|s| !full && !s.is_zero()),
+        suspend_timeout,
         suggested_broker_ids,
         user_quota: None,
         group_quota: broker.metadata.groups.quota(&group_config),
@@ -256,16 +159,198 @@ pub(crate) fn check(
     })
 }
 
+/// Rejects the pull if this broker does not serve pulls in its current role.
+#[inline]
+fn check_role(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    role: ReplicaRole,
+) -> Result<(), RequestError> {
+    let may_read = match role {
+        ReplicaRole::Master => true,
+        // Name servers may show this slave in its master's place.
+        ReplicaRole::Slave if config.enable_slave_acting_master => {
+            config.slave_read_enable || !broker.metadata_sync.is_master_reachable()
+        }
+        ReplicaRole::Slave => config.slave_read_enable,
+        ReplicaRole::Undecided => false,
+    };
+    if may_read {
+        return Ok(());
+    }
+
+    Err(match role {
+        ReplicaRole::Slave => RequestError::new(
+            response_code::SYSTEM_BUSY,
+            "[REJECTREQUEST]system busy, start flow control for a while: this slave serves no pulls (slaveReadEnable)",
+        ),
+        _ => broker.not_master().into(),
+    })
+}
+
+/// Rejects the pull if the broker's configuration forbids pulls with this request code.
+#[inline]
+fn check_broker_permission(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    code: i32,
+) -> Result<(), RequestError> {
+    if !perm::is_readable(config.broker_permission) {
+        return Err(RequestError::forbidden(
+            forbidden::BROKER,
+            format!(
+                "the broker[{}] pulling message is forbidden",
+                broker.node.settings.advertised_ip
+            ),
+        ));
+    }
+
+    if code == request_code::LITE_PULL_MESSAGE && !config.lite_pull_message_enable {
+        return Err(RequestError::forbidden(
+            forbidden::BROKER,
+            format!(
+                "the broker[{}] for lite pull consumer is forbidden",
+                broker.node.settings.advertised_ip
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// The configuration of the pull's group, which is created if that is allowed. Fails if the group
+/// does not exist or may not consume.
+#[inline]
+fn consumable_group(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    group: &str,
+) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
+    let groups = &broker.metadata.groups;
+    let Some(group_config) = groups.find_or_create(group, config.auto_create_subscription_group)
+    else {
+        return Err(RequestError::new(
+            response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
+            format!("subscription group [{group}] does not exist"),
+        ));
+    };
+
+    broker.clients.forced_rebalances.note_pull(group);
+    if !group_config.consume_enable {
+        return Err(RequestError::forbidden(
+            forbidden::GROUP,
+            format!("subscription group no permission, {group}"),
+        ));
+    }
+    Ok(group_config)
+}
+
+/// The topic with this name. Fails if it does not exist or is not readable.
+#[inline]
+fn readable_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, RequestError> {
+    let Some(topic) = broker.metadata.topics.get(name) else {
+        return Err(RequestError::new(
+            response_code::TOPIC_NOT_EXIST,
+            format!("topic[{name}] not exist, apply first please!"),
+        ));
+    };
+
+    if !perm::is_readable(topic.config.perm) {
+        return Err(RequestError::forbidden(
+            forbidden::TOPIC,
+            format!("the topic[{name}] pulling message is forbidden"),
+        ));
+    }
+    Ok(topic)
+}
+
+/// The consume queue with this physical id.
+#[inline]
+fn open_queue(
+    broker: &BrokerState,
+    topic: &Topic,
+    queue_id: i32,
+) -> Result<Arc<ConsumeQueue>, RequestError> {
+    match topic.queue(&broker.store, queue_id) {
+        Some(Ok(queue)) => Ok(Arc::clone(queue)),
+        Some(Err(error)) => Err(RequestError::new(
+            response_code::SYSTEM_ERROR,
+            error.to_string(),
+        )),
+        None => Err(RequestError::new(
+            response_code::SYSTEM_ERROR,
+            "no such queue",
+        )),
+    }
+}
+
+/// The fork of the log that the pull's consumer has yet to cross, if there is one.
+#[inline]
+fn fork_ahead(
+    broker: &BrokerState,
+    connection: &Connection,
+    principal: &Principal,
+    header: &PullHeader<'_>,
+    queue_id: i32,
+) -> Option<Box<ForkAhead>> {
+    if broker.state_log.forks().is_empty() {
+        return None;
+    }
+
+    let consumer = Consumer {
+        group: &header.consumer_group,
+        topic: &header.topic,
+        queue_id,
+        connection_id: connection.id(),
+        address: principal.address(),
+    };
+    let has_commit_flag = header.sys_flag & flag::COMMIT_OFFSET != 0;
+    consumer.fork_ahead(
+        broker,
+        header.queue_offset,
+        header.commit_offset,
+        has_commit_flag,
+    )
+}
+
+/// How long the pull may wait for new messages, or `None` if it must be answered at once.
+#[inline]
+fn suspend_timeout(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    header: &PullHeader<'_>,
+    filter: &SubscriptionFilter,
+) -> Option<Duration> {
+    let timeout = (header.sys_flag & flag::SUSPEND != 0).then(|| {
+        let requested_ms = if config.long_polling_enable {
+            header.suspend_timeout_millis
+        } else {
+            config.short_polling_time_mills
+        };
+        let max_timeout = if has_skipped(broker, header, filter) {
+            MAX_SUSPEND_AFTER_SKIPPED
+        } else {
+            MAX_SUSPEND
+        };
+        Duration::from_millis(u64::try_from(requested_ms).unwrap_or(0)).min(max_timeout)
+    });
+
+    let max_long_polls = usize::try_from(config.max_long_polls).unwrap_or(0);
+    if broker.suspended_polls.len() >= max_long_polls {
+        return None;
+    }
+    timeout.filter(|timeout| !timeout.is_zero())
+}
+
 /// Whether messages between the committed offset and the end of the queue may have been skipped by
 /// the filter of a push consumer.
 fn has_skipped(broker: &BrokerState, header: &PullHeader<'_>, filter: &SubscriptionFilter) -> bool {
-    let committed = match header.sys_flag & flag::COMMIT_OFFSET {
+    let committed_offset = match header.sys_flag & flag::COMMIT_OFFSET {
         0 => 0,
         _ => header.commit_offset,
     };
     let group = &header.consumer_group;
     !matches!(filter, SubscriptionFilter::All)
-        && header.queue_offset > committed
+        && header.queue_offset > committed_offset
         && broker
             .clients
             .consumers
@@ -273,12 +358,16 @@ fn has_skipped(broker: &BrokerState, header: &PullHeader<'_>, filter: &Subscript
             .is_some_and(|members| !members.is_pull() && !members.is_broadcasting())
 }
 
-/// The filter of a subscription from a heartbeat; `None` unless it is a valid one by tags.
+/// The filter of a subscription from a heartbeat, or `None` unless it is a valid subscription by
+/// tags.
 pub(crate) fn tag_filter(
     broker: &BrokerState,
-    known: &SubscriptionData,
+    subscription: &SubscriptionData,
 ) -> Option<SubscriptionFilter> {
-    is_tag(&known.expression_type).then(|| registered_tags(broker, known).ok())?
+    if !is_tag(&subscription.expression_type) {
+        return None;
+    }
+    registered_tags(broker, subscription).ok()
 }
 
 /// Adds the subscription from the consumer's heartbeats to a pull that is forwarded, if this broker
@@ -290,45 +379,59 @@ pub(crate) fn add_subscription(
     pull: RemotingCommand,
 ) -> RemotingCommand {
     let members = broker.clients.consumers.group(&header.consumer_group);
-    match members.and_then(|members| members.subscription(&header.topic)) {
-        Some(known)
-            if header.sys_flag & flag::SUBSCRIPTION == 0
-                && subscription(broker, connection, header, &broker.node.config()).is_ok() =>
-        {
-            pull.with_ext(
-                "sysFlag",
-                (header.sys_flag | flag::SUBSCRIPTION).to_string(),
-            )
-            .with_ext("subscription", &known.sub_string)
-            .with_ext("expressionType", &known.expression_type)
-        }
-        _ => pull,
+    let Some(registered) = members.and_then(|members| members.subscription(&header.topic)) else {
+        return pull;
+    };
+    let has_subscription = header.sys_flag & flag::SUBSCRIPTION != 0;
+    if has_subscription || subscription(broker, connection, header, &broker.node.config()).is_err()
+    {
+        return pull;
     }
+
+    let sys_flag = header.sys_flag | flag::SUBSCRIPTION;
+    pull.with_ext("sysFlag", sys_flag.to_string())
+        .with_ext("subscription", &registered.sub_string)
+        .with_ext("expressionType", &registered.expression_type)
 }
 
+/// The filter of a pull, from the request itself or else from the group's heartbeats.
 fn subscription(
     broker: &BrokerState,
     connection: &Connection,
     header: &PullHeader<'_>,
     config: &BrokerConfig,
 ) -> Result<SubscriptionFilter, RequestError> {
-    let group = &*header.consumer_group;
-    if header.sys_flag & flag::SUBSCRIPTION != 0 {
-        if header.sys_flag & flag::CLASS_FILTER != 0 {
-            return Err(RequestError::new(
-                response_code::SYSTEM_ERROR,
-                "class filters are not served",
-            ));
-        }
-        let kind = header.expression_type.as_deref().unwrap_or_default();
-        return of_request(broker, config, kind, header.subscription.as_deref());
+    if header.sys_flag & flag::SUBSCRIPTION == 0 {
+        return registered_filter(broker, connection, header, config);
     }
+
+    if header.sys_flag & flag::CLASS_FILTER != 0 {
+        return Err(RequestError::new(
+            response_code::SYSTEM_ERROR,
+            "class filters are not served",
+        ));
+    }
+    let kind = header.expression_type.as_deref().unwrap_or_default();
+    of_request(broker, config, kind, header.subscription.as_deref())
+}
+
+/// The filter that the group's heartbeats have registered for the topic of a pull. Fails if the
+/// group may not read the topic, or if its subscription is missing or stale.
+#[inline]
+fn registered_filter(
+    broker: &BrokerState,
+    connection: &Connection,
+    header: &PullHeader<'_>,
+    config: &BrokerConfig,
+) -> Result<SubscriptionFilter, RequestError> {
+    let group = &*header.consumer_group;
     let Some(members) = broker.clients.consumers.group(group) else {
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_EXIST,
             "the consumer's group info not exist",
         ));
     };
+
     let group_config = broker.metadata.groups.find(group);
     if members.is_broadcasting() && group_config.is_some_and(|g| !g.consume_broadcast_enable) {
         return Err(RequestError::forbidden(
@@ -336,22 +439,8 @@ fn subscription(
             format!("the consumer group[{group}] can not consume by broadcast way"),
         ));
     }
-    let is_forbidden = |topic: &str| {
-        broker
-            .metadata
-            .groups
-            .is_forbidden(group, topic, READ_FORBIDDEN_BIT)
-    };
-    let lite = lite::parse_queue_name(&header.topic);
-    if is_forbidden(&header.topic) || lite.is_some_and(|(parent, _)| is_forbidden(parent)) {
-        return Err(RequestError::forbidden(
-            forbidden::SUBSCRIPTION,
-            format!(
-                "the consumer group[{group}] is forbidden for topic[{}]",
-                header.topic
-            ),
-        ));
-    }
+    check_not_forbidden(broker, group, &header.topic)?;
+
     let Some(subscription) = members.subscription(&header.topic) else {
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_EXIST,
@@ -366,17 +455,20 @@ fn subscription(
             "the consumer's subscription not latest",
         ));
     }
+
     let kind = &subscription.expression_type;
-    let by_expression = if is_tag(kind) {
+    let sql_filter = if is_tag(kind) {
         None
     } else {
-        // The heartbeat that brought it was answered 0 (upstream `ConsumerFilterManager.build`).
-        let filter = sql(broker, kind, &subscription.sub_string).map_err(|refused| {
-            RequestError::new(response_code::FILTER_DATA_NOT_EXIST, refused.remark)
+        // The heartbeat with this expression succeeded, so only the pull reports that the
+        // expression is invalid (upstream `ConsumerFilterManager.build`).
+        let filter = sql(broker, kind, &subscription.sub_string).map_err(|error| {
+            RequestError::new(response_code::FILTER_DATA_NOT_EXIST, error.remark)
         })?;
-        by_properties(config, kind)?;
+        check_property_filter_enabled(config, kind)?;
         Some(filter)
     };
+
     if config.reject_pull_consumer_enable
         && members.is_pull()
         && !members.contains_connection(connection.id())
@@ -386,12 +478,31 @@ fn subscription(
             "the consumer's group info not exist",
         ));
     }
-    if let Some(filter) = by_expression {
-        return Ok(filter);
+
+    match sql_filter {
+        Some(filter) => Ok(filter),
+        None => registered_tags(broker, &subscription),
     }
-    registered_tags(broker, &subscription)
 }
 
+/// Fails if the group's forbidden table forbids reading the topic, or the parent of a lite topic.
+#[inline]
+fn check_not_forbidden(broker: &BrokerState, group: &str, topic: &str) -> Result<(), RequestError> {
+    let groups = &broker.metadata.groups;
+    let is_forbidden = |name: &str| groups.is_forbidden(group, name, READ_FORBIDDEN_BIT);
+
+    let lite_topic = lite::parse_queue_name(topic);
+    if is_forbidden(topic) || lite_topic.is_some_and(|(parent, _)| is_forbidden(parent)) {
+        return Err(RequestError::forbidden(
+            forbidden::SUBSCRIPTION,
+            format!("the consumer group[{group}] is forbidden for topic[{topic}]"),
+        ));
+    }
+    Ok(())
+}
+
+/// The filter of a registered subscription by tags. It uses the hashes that the client has
+/// computed, if there are any.
 fn registered_tags(
     broker: &BrokerState,
     subscription: &SubscriptionData,
@@ -407,7 +518,7 @@ fn registered_tags(
     Ok(SubscriptionFilter::Tags(hashes.collect()))
 }
 
-/// The filter that a request contains.
+/// The filter for the expression in a request. `kind` is the type of the expression.
 pub(crate) fn of_request(
     broker: &BrokerState,
     config: &BrokerConfig,
@@ -418,10 +529,10 @@ pub(crate) fn of_request(
         return tags(broker, expression.unwrap_or(SUBSCRIBE_ALL));
     }
     let filter = sql(broker, kind, expression.unwrap_or_default())?;
-    by_properties(config, kind).map(|()| filter)
+    check_property_filter_enabled(config, kind).map(|()| filter)
 }
 
-/// Whether a subscription's type is that of tags, which is also meant where none is given.
+/// Whether an expression type means tags. An empty type does.
 fn is_tag(kind: &str) -> bool {
     kind.is_empty() || kind.eq_ignore_ascii_case(TAG)
 }
@@ -450,7 +561,8 @@ fn sql(
     broker.filters.sql(expression).map_err(parse_failed)
 }
 
-fn by_properties(config: &BrokerConfig, kind: &str) -> Result<(), RequestError> {
+/// Fails unless `enablePropertyFilter` allows filters by message properties.
+fn check_property_filter_enabled(config: &BrokerConfig, kind: &str) -> Result<(), RequestError> {
     if config.enable_property_filter {
         return Ok(());
     }
@@ -459,8 +571,8 @@ fn by_properties(config: &BrokerConfig, kind: &str) -> Result<(), RequestError> 
     )))
 }
 
-/// What a consumer asks at its start: whether this broker can filter by its expression (upstream
-/// `ClientManageProcessor.checkClientConfig`).
+/// Checks whether this broker can filter by an expression. A consumer asks this when it starts
+/// (upstream `ClientManageProcessor.checkClientConfig`).
 pub(crate) fn check_expression(
     broker: &BrokerState,
     kind: &str,
@@ -469,6 +581,6 @@ pub(crate) fn check_expression(
     if is_tag(kind) {
         return Ok(());
     }
-    by_properties(&broker.node.config(), kind)?;
+    check_property_filter_enabled(&broker.node.config(), kind)?;
     sql(broker, kind, expression).map(|_| ())
 }

@@ -1,7 +1,7 @@
 //! Finds the newest messages of a topic that have a tag.
 //!
-//! Upstream puts every tag into the key index, which makes each send dearer. The queues have the
-//! hash of the tag already, so they are read backwards instead.
+//! Upstream puts every tag into the key index, which makes each send more expensive. The queue
+//! entries already contain the hash of the tag, so this module scans them backwards instead.
 
 use std::collections::BinaryHeap;
 use std::ops::{Range, RangeInclusive};
@@ -14,9 +14,11 @@ use crate::append::properties::tags_code;
 
 /// Number of queue entries that are read together.
 const UNITS: i64 = 4_096;
-/// Most queue entries that one search reads: 200 MB, well within the 9 s that Java's tools wait.
+/// The maximum number of queue entries that one search reads. That is 200 MB, and takes well under
+/// the 9 s that the Java tools wait.
 pub(crate) const MAX_UNITS: i64 = 10_000_000;
-/// Limit of the bytes of one search's records, as for keys. The first record may be longer.
+/// The maximum total size of the records that one search returns, as in a search by key. The first
+/// record may exceed it.
 const MAX_BYTES: usize = 8 << 20;
 
 pub(crate) struct MessageQueryByTag<'a> {
@@ -24,76 +26,101 @@ pub(crate) struct MessageQueryByTag<'a> {
     pub(crate) tag: &'a str,
     pub(crate) max_count: usize,
     pub(crate) store_time_ms: RangeInclusive<i64>,
-    /// Only records before this position of the log count.
+    /// Only records before this position of the log are returned.
     pub(crate) end_phy_offset: u64,
 }
 
-/// A queue whose entries are read from its end.
+/// The progress of the backward scan of one queue.
 struct TagSearchCursor {
     queue_id: i32,
     unscanned_queue_offsets: Range<i64>,
-    /// The unread entries lie before this position of the log.
+    /// The records of all unscanned entries lie before this position of the log.
     end_phy_offset: i64,
 }
 
 impl MessageQueryByTag<'_> {
-    /// The records, newest first; `None` if none was found within [`MAX_UNITS`] entries, and there
-    /// are more. Blocks.
+    /// Returns the matching records, newest first. Returns `None` if none was found within
+    /// [`MAX_UNITS`] entries and unscanned entries remain. Blocks.
     pub(crate) fn run(&self, store: &MessageStore) -> Result<Option<Vec<Bytes>>, ReadError> {
-        let code = tags_code(self.tag);
         let mut cursors = self.cursors(store)?;
+        // The log positions of the scanned entries that have the hash of the tag, highest first.
         let mut candidates = BinaryHeap::new();
-        let mut found = Vec::new();
-        let mut bytes = 0;
-        let mut read = 0;
+        let mut records = Vec::new();
+        let mut record_bytes = 0;
+        let mut scanned_count = 0;
+
         loop {
             cursors.retain(|cursor| !cursor.unscanned_queue_offsets.is_empty());
-            let newest = cursors
+            let newest_cursor = cursors
                 .iter_mut()
                 .max_by_key(|cursor| cursor.end_phy_offset);
-            // No unread entry is newer than these candidates.
-            let settled = newest.as_ref().map_or(0, |cursor| cursor.end_phy_offset);
-            while let Some(position) = candidates.peek().copied().filter(|at| *at >= settled) {
+
+            // Take the candidates that are newer than every unscanned entry.
+            let unscanned_end = newest_cursor
+                .as_ref()
+                .map_or(0, |cursor| cursor.end_phy_offset);
+            while let Some(&position) = candidates.peek()
+                && position >= unscanned_end
+            {
                 candidates.pop();
                 let Some(record) = self.read(store, position)? else {
                     continue;
                 };
-                bytes += record.len();
-                if bytes > MAX_BYTES && !found.is_empty() {
-                    return Ok(Some(found));
+                record_bytes += record.len();
+                if record_bytes > MAX_BYTES && !records.is_empty() {
+                    return Ok(Some(records));
                 }
-                found.push(record);
-                if found.len() >= self.max_count {
-                    return Ok(Some(found));
+                records.push(record);
+                if records.len() >= self.max_count {
+                    return Ok(Some(records));
                 }
             }
-            let Some(cursor) = newest else {
-                return Ok(Some(found));
+
+            let Some(cursor) = newest_cursor else {
+                return Ok(Some(records));
             };
-            if read >= MAX_UNITS {
-                return Ok((!found.is_empty()).then_some(found));
+            if scanned_count >= MAX_UNITS {
+                return Ok((!records.is_empty()).then_some(records));
             }
-            let from = (cursor.unscanned_queue_offsets.end - UNITS)
-                .max(cursor.unscanned_queue_offsets.start);
-            let count = cursor.unscanned_queue_offsets.end - from;
-            let wanted = usize::try_from(count).unwrap_or(0);
-            let units = store.query_consume_queue(self.topic, cursor.queue_id, from, wanted)?;
-            cursor.unscanned_queue_offsets.end = from;
-            read += count;
-            // Retention may have moved the queue's start, and so the entries, since the last step.
-            let known = cursor.end_phy_offset;
-            for (position, _, tag) in units.into_iter().filter(|unit| unit.0 < known) {
-                // Entries that only fill a gap have the position 0.
-                if position > 0 {
-                    cursor.end_phy_offset = cursor.end_phy_offset.min(position);
-                }
-                if tag == code && position.unsigned_abs() < self.end_phy_offset {
-                    candidates.push(position);
-                }
-            }
+            scanned_count += self.scan_batch(store, cursor, &mut candidates)?;
         }
     }
 
+    /// Scans the last [`UNITS`] unscanned entries of a queue, and adds the log positions of those
+    /// with the hash of the tag to `candidates`. Returns the number of scanned entries.
+    fn scan_batch(
+        &self,
+        store: &MessageStore,
+        cursor: &mut TagSearchCursor,
+        candidates: &mut BinaryHeap<i64>,
+    ) -> Result<i64, ReadError> {
+        let unscanned = &mut cursor.unscanned_queue_offsets;
+        let first_offset = (unscanned.end - UNITS).max(unscanned.start);
+        let count = unscanned.end - first_offset;
+        let batch_len = usize::try_from(count).unwrap_or(0);
+        let units =
+            store.query_consume_queue(self.topic, cursor.queue_id, first_offset, batch_len)?;
+        unscanned.end = first_offset;
+
+        let tag_hash = tags_code(self.tag);
+        let previous_end = cursor.end_phy_offset;
+        for (position, _, unit_hash) in units {
+            // If retention has moved the start of the queue, the batch may repeat scanned entries.
+            if position >= previous_end {
+                continue;
+            }
+            // Entries that only fill a gap have the position 0.
+            if position > 0 {
+                cursor.end_phy_offset = cursor.end_phy_offset.min(position);
+            }
+            if unit_hash == tag_hash && position.unsigned_abs() < self.end_phy_offset {
+                candidates.push(position);
+            }
+        }
+        Ok(count)
+    }
+
+    /// A cursor for each queue of the topic, over the entries within the time range of the query.
     fn cursors(&self, store: &MessageStore) -> Result<Vec<TagSearchCursor>, ReadError> {
         let cursor = |queue_id| {
             let offset =
@@ -109,7 +136,8 @@ impl MessageQueryByTag<'_> {
         queues.into_iter().map(cursor).collect()
     }
 
-    /// The record, unless its tag only has the same hash.
+    /// Reads the record at this position of the log. Returns `None` if it is gone, or if its tag is
+    /// another one with the same hash.
     fn read(&self, store: &MessageStore, position: i64) -> Result<Option<Bytes>, ReadError> {
         let bytes = u64::try_from(position).map_or(Ok(None), |at| store.record_at_known(at))?;
         Ok(bytes.filter(|bytes| {

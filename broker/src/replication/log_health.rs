@@ -1,4 +1,4 @@
-//! Detects a log that accepts nothing, whose broker must not be master.
+//! Detects a commit log that no longer accepts appends, so that its broker does not remain master.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use broker_raft::member::stall_timeout;
 use store::MessageStore;
 use tokio::time::Instant;
 
-/// Time that a background flush may take after it is due. A slow disk may need long for everything
-/// that is waiting.
+/// How long a background flush may take after it is due. A slow disk may need a long time to flush
+/// its backlog.
 const FLUSH_STALL: Duration = Duration::from_secs(30);
 
 /// State of the log at one moment.
@@ -33,7 +33,7 @@ impl CommitLogHealthSample {
     }
 }
 
-/// Decides whether the log accepts appends, and since when.
+/// Tracks whether the log accepts appends, and for how long it has been stalled.
 pub(crate) struct CommitLogHealthMonitor {
     /// The longest time until written data is flushed.
     max_flush_delay: Duration,
@@ -56,9 +56,12 @@ impl CommitLogHealthMonitor {
         }
     }
 
-    /// Whether the log accepts appends. It does not while the disk is full. If it is only at a
-    /// limit of its own, because its disk is slower than its senders, it usually accepts appends
-    /// again in a moment. If its background flushes hang, it will soon accept none.
+    /// Whether the log accepts appends.
+    ///
+    /// It does not while the disk is full. A log that has only reached one of its own limits,
+    /// because the disk is slower than the producers, usually recovers quickly and so gets
+    /// `stall_timeout`. A log whose background flushes hang is rejected too, because it will soon
+    /// accept nothing.
     pub(crate) fn accepts_appends(&mut self, log: CommitLogHealthSample, now: Instant) -> bool {
         self.full_since = if log.is_below_append_limits {
             None
@@ -66,13 +69,15 @@ impl CommitLogHealthMonitor {
             self.full_since.or(Some(now))
         };
         if log.flushed_offset >= log.written_offset || log.flushed_offset != self.flushed_offset {
-            (self.flushed_offset, self.flushed_at) = (log.flushed_offset, now);
+            self.flushed_offset = log.flushed_offset;
+            self.flushed_at = now;
         }
-        log.writable
-            && self
-                .full_since
-                .is_none_or(|since| now - since < self.stall_timeout)
-            && now - self.flushed_at < self.max_flush_delay + FLUSH_STALL
+
+        let is_stalled = self
+            .full_since
+            .is_some_and(|since| now - since >= self.stall_timeout);
+        let is_flush_stuck = now - self.flushed_at >= self.max_flush_delay + FLUSH_STALL;
+        log.writable && !is_stalled && !is_flush_stuck
     }
 }
 

@@ -1,4 +1,4 @@
-//! Who leads a broker group, and how its log is copied.
+//! Leadership of a broker group, and replication of its log.
 
 pub(crate) mod acting_master;
 pub mod dledger;

@@ -1,9 +1,9 @@
-//! Compacted topics (`cleanup.policy=COMPACTION`): the newest record of each key stays, although
-//! old files of the log are deleted.
+//! Compacted topics (`cleanup.policy=COMPACTION`): the newest record of each key is kept even
+//! though old log files are deleted.
 //!
-//! Before the oldest file may go, the master appends those of its records again that are still the
-//! newest of their key. Slaves and followers get the copies with the log, like any message. They
-//! keep the file until these have arrived.
+//! Before the oldest file may be deleted, the master appends a copy of each of its records that is
+//! still the newest of its key. Slaves and followers receive the copies with the log, like any
+//! message. They keep the file until the copies have arrived.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -22,28 +22,30 @@ use store::{
 
 use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
-/// Limits for records that are copied together: number and bytes.
+/// Maximum number of records that are copied in one batch.
 const BATCH_RECORDS: usize = 256;
+/// Maximum size of the records that are copied in one batch.
 const BATCH_BYTES: u64 = 1 << 20;
-/// Pause if the log is busy, and how often the same records are tried then.
+/// Pause before an append is retried because the log is busy.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
+/// Maximum number of attempts to append one batch to a busy log.
 const TRIES: usize = 1_000;
 /// How often a slave looks for the copies of its master.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Limit of the time that a sync of the log may take.
+/// How long to wait for the log to be flushed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-/// While less of the disk is used, a quarter of the log is prepared for deletion at once, because
-/// that reads the compacted topics less often.
+/// Below this disk usage, a quarter of the log is prepared for deletion at a time, so that the
+/// compacted topics are read less often.
 const LOW_DISK_USAGE: f64 = 0.7;
 
-/// If the newest records of compacted topics alone fill a disk, they would be copied without end.
-/// So there is a pause of this length after the whole log was copied for little gain.
+/// The pause after the whole log was copied for little gain. Without it, records would be copied
+/// endlessly if the newest records of compacted topics alone fill the disk.
 const PAUSE_IF_FULL: Duration = Duration::from_mins(10);
 
 /// Why a file of the log must stay for now.
 #[derive(Debug, thiserror::Error)]
 enum CompactionError {
-    #[error("the broker stops")]
+    #[error("the broker is stopping")]
     Stopped,
     #[error("the log was not written in time, or the master has changed")]
     InDoubt,
@@ -65,12 +67,12 @@ enum CompactionError {
 #[derive(Clone, Copy, Debug, Default)]
 struct DeletableCommitLogPrefix {
     end_phy_offset: u64,
-    /// `Store::truncation_count` at that time. If visible records were cut off later, newer records
-    /// of some keys may be gone.
+    /// `MessageStore::truncation_count` when the prefix was determined. If visible records were
+    /// truncated later, the newer records of some keys may be gone.
     store_truncation_count: u64,
 }
 
-/// How much deletions gain while the disk is short of space.
+/// Pauses compaction if it frees little space while the disk is nearly full.
 #[derive(Debug, Default)]
 struct CompactionLowYieldBackoff {
     deletable_bytes: u64,
@@ -79,12 +81,13 @@ struct CompactionLowYieldBackoff {
 }
 
 impl CompactionLowYieldBackoff {
-    /// Notes that so many bytes can be deleted after so many were copied. If that was more than
-    /// three quarters of a whole log, there is a pause.
-    fn note(&mut self, deletable: u64, copied: u64, log: u64, now: Duration) {
+    /// Records that `deletable` bytes can be deleted after `copied` bytes were copied. Once a whole
+    /// log of `log_bytes` bytes has been processed, begins a pause if more than three quarters of it were
+    /// copied.
+    fn note(&mut self, deletable: u64, copied: u64, log_bytes: u64, now: Duration) {
         self.deletable_bytes += deletable;
         self.copied_bytes += copied;
-        if self.deletable_bytes >= log {
+        if self.deletable_bytes >= log_bytes {
             let is_full = self.copied_bytes > self.deletable_bytes / 4 * 3;
             *self = Self {
                 pause_until: is_full.then(|| now + PAUSE_IF_FULL),
@@ -101,7 +104,7 @@ impl CompactionLowYieldBackoff {
 #[derive(Debug, Default)]
 struct CompactionFileDeletionState {
     deletable: DeletableCommitLogPrefix,
-    /// The end of a file that should be deleted.
+    /// The end of the file that retention wants to delete, if it is not prepared yet.
     expiring_file_end_phy_offset: Option<u64>,
 }
 
@@ -110,7 +113,7 @@ pub(crate) struct CompactionService {
     state: Arc<BrokerState>,
     progress: Mutex<CompactionFileDeletionState>,
     signal: Arc<ServiceWakeupSignal>,
-    /// Bytes that were copied since the start.
+    /// Bytes that were copied since the broker started.
     copied_bytes: AtomicU64,
     low_yield_backoff: Mutex<CompactionLowYieldBackoff>,
 }
@@ -148,13 +151,14 @@ impl CompactionService {
     }
 
     /// Whether this part of the log holds no record that a compacted topic must keep. If that is
-    /// not known yet, the thread begins to find out, and asks for the deletion again when it is
-    /// done.
+    /// not known yet, returns false and wakes the compaction thread, which triggers the deletion
+    /// again when it has finished.
     pub(crate) fn can_release(&self, log: &Range<u64>) -> bool {
         let table = self.state.metadata.topics.table();
         if !table.iter().any(|topic| topic.is_compacted) {
             return true;
         }
+
         let mut progress = self.progress.lock();
         let DeletableCommitLogPrefix {
             end_phy_offset,
@@ -163,6 +167,7 @@ impl CompactionService {
         if end_phy_offset >= log.end && truncation_count == self.state.store.truncation_count() {
             return true;
         }
+
         progress.expiring_file_end_phy_offset = Some(log.end);
         self.signal.wake();
         false
@@ -174,10 +179,10 @@ impl CompactionService {
 
     /// Prepares the file that retention has asked for, if any.
     fn step(&self) {
-        let Some(wanted) = self.progress.lock().expiring_file_end_phy_offset.take() else {
+        let Some(file_end) = self.progress.lock().expiring_file_end_phy_offset.take() else {
             return;
         };
-        match self.release(wanted) {
+        match self.release(file_end) {
             Ok(released) => {
                 self.progress.lock().deletable = released;
                 self.state.store.delete_expired_now();
@@ -192,45 +197,50 @@ impl CompactionService {
         }
     }
 
-    /// Makes sure that each key with a record below the result has a newer one behind it, or is
-    /// deleted. `wanted` is the least result.
-    fn release(&self, wanted: u64) -> Result<DeletableCommitLogPrefix, CompactionError> {
+    /// Prepares a prefix of the log for deletion: every key with a record in the prefix then has a
+    /// newer record after it, or is deleted. The prefix reaches at least to `min_end`.
+    fn release(&self, min_end: u64) -> Result<DeletableCommitLogPrefix, CompactionError> {
         let BrokerState {
             store,
             metadata,
             node,
             ..
         } = &*self.state;
-        let begin = store.min_phy_offset();
+        let log_start = store.min_phy_offset();
         let truncation_count = store.truncation_count();
-        let log = store.confirm_offset().saturating_sub(begin);
-        let copied = self.copied_bytes.load(Ordering::Relaxed);
-        let is_roomy = store.stats().commit_log_disk_ratio < LOW_DISK_USAGE;
-        if !is_roomy && self.low_yield_backoff.lock().pauses(node.clock.monotonic()) {
+        let log_bytes = store.confirm_offset().saturating_sub(log_start);
+        let copied_before = self.copied_bytes.load(Ordering::Relaxed);
+
+        let has_disk_room = store.stats().commit_log_disk_ratio < LOW_DISK_USAGE;
+        if !has_disk_room && self.low_yield_backoff.lock().pauses(node.clock.monotonic()) {
             return Err(CompactionError::Full);
         }
-        let mut end_phy_offset = if is_roomy {
-            let quarter = begin + log / 4;
-            wanted.max(quarter - quarter % store.segment_size())
+
+        let mut end_phy_offset = if has_disk_room {
+            let quarter = log_start + log_bytes / 4;
+            min_end.max(quarter - quarter % store.segment_size())
         } else {
-            wanted
+            min_end
         };
+
         let table = metadata.topics.snapshot();
         for topic in table.iter().filter(|topic| topic.is_compacted) {
             for queue_id in store.queues_of(topic.name()) {
                 let queue = store.queue(topic.name(), queue_id)?;
-                end_phy_offset = self.release_queue(&queue, wanted, end_phy_offset)?;
+                end_phy_offset = self.release_queue(&queue, min_end, end_phy_offset)?;
             }
         }
-        if !is_roomy {
-            let copied = self.copied_bytes.load(Ordering::Relaxed) - copied;
-            let deletable = end_phy_offset.saturating_sub(begin);
+
+        if !has_disk_room {
+            let copied = self.copied_bytes.load(Ordering::Relaxed) - copied_before;
+            let deletable = end_phy_offset.saturating_sub(log_start);
             let now = node.clock.monotonic();
             self.low_yield_backoff
                 .lock()
-                .note(deletable, copied, log, now);
+                .note(deletable, copied, log_bytes, now);
         }
-        // The newer records must be on disk before the older ones go.
+
+        // The newer records must be on disk before the older ones are deleted.
         if store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
             Ok(DeletableCommitLogPrefix {
                 end_phy_offset,
@@ -241,50 +251,63 @@ impl CompactionService {
         }
     }
 
+    /// Prepares the log up to `target_end` for deletion, as far as this queue is concerned. Returns the
+    /// position up to which it may be deleted.
+    ///
+    /// A master copies the records that must be kept. A slave waits for its master's copies, but
+    /// settles for a position below `target_end` if that is at least `min_end`.
     fn release_queue(
         &self,
         queue: &Arc<ConsumeQueue>,
-        wanted: u64,
-        below: u64,
+        min_end: u64,
+        target_end: u64,
     ) -> Result<u64, CompactionError> {
         let BrokerState {
             store,
             pending_send_acks: acks,
             ..
         } = &*self.state;
-        let mut from = queue.min_offset();
+
+        let mut queue_offset = queue.min_offset();
         loop {
             let epoch = acks.epoch();
-            let mut newest = store
-                .newest_records(queue, from, below, self.signal.stop_flag())
+            let mut scan = store
+                .newest_records(queue, queue_offset, target_end, self.signal.stop_flag())
                 .map_err(|error| self.failure(error))?;
+
             loop {
                 let is_master = self.state.node.is_master();
-                // Appends are compared with the list since it exists. Earlier ones must be visible
-                // first.
+                // The scan sees only the appends made since it was created, so earlier appends must
+                // be visible first.
                 if is_master && !self.state.wait_written(store.appended_offset(), epoch) {
                     return Err(CompactionError::InDoubt);
                 }
-                let left = newest.catch_up(self.signal.stop_flag());
-                if left.map_err(|error| self.failure(error))? == 0 {
+                let remaining = scan
+                    .catch_up(self.signal.stop_flag())
+                    .map_err(|error| self.failure(error))?;
+                if remaining == 0 {
                     break;
                 }
+
                 if is_master {
-                    self.copy(queue, &newest, epoch)?;
+                    self.copy(queue, &scan, epoch)?;
                     continue;
                 }
-                let lowest = newest.min_phy_offset().unwrap_or(below);
-                let free = lowest - lowest % store.segment_size();
-                if free >= wanted {
-                    return Ok(free);
+
+                // A slave may delete the files before the oldest record that still lacks a copy.
+                let lowest = scan.min_phy_offset().unwrap_or(target_end);
+                let deletable_end = lowest - lowest % store.segment_size();
+                if deletable_end >= min_end {
+                    return Ok(deletable_end);
                 }
                 if !self.wait_for_master() {
                     return Err(CompactionError::Stopped);
                 }
             }
-            match newest.next_part_offset() {
-                Some(next) => from = next,
-                None => return Ok(below),
+
+            match scan.next_part_offset() {
+                Some(next) => queue_offset = next,
+                None => return Ok(target_end),
             }
         }
     }
@@ -297,7 +320,8 @@ impl CompactionService {
         }
     }
 
-    /// On a slave that lacks its master's copies. Returns false if it has to give up.
+    /// Waits for a while on a slave that lacks its master's copies. Returns false if it has to give
+    /// up.
     fn wait_for_master(&self) -> bool {
         // Without threads, nothing arrives during a step.
         if !self.state.store.config().spawns_background_threads {
@@ -307,27 +331,35 @@ impl CompactionService {
         !self.is_stopped()
     }
 
-    /// Appends the records of the list again that have no newer one.
+    /// Appends a copy of each record of the scan that has no newer record.
     fn copy(
         &self,
         queue: &Arc<ConsumeQueue>,
-        newest: &QueueRangeCompactionScan<'_>,
+        scan: &QueueRangeCompactionScan<'_>,
         epoch: u64,
     ) -> Result<(), CompactionError> {
-        let records = newest.to_copy();
+        let records = scan.to_copy();
         let mut rest = records.as_slice();
         let mut bytes = Vec::new();
+
         while !rest.is_empty() {
             let (batch, others) = rest.split_at(batch_len(rest));
             rest = others;
+
             bytes.clear();
-            let places: Vec<(u64, u32)> =
-                batch.iter().map(|one| (one.phy_offset, one.size)).collect();
-            let found = self.state.store.read_records(&places, &mut bytes);
-            let found = found.map_err(store::StoreError::Read)?;
+            let positions: Vec<(u64, u32)> = batch
+                .iter()
+                .map(|record| (record.phy_offset, record.size))
+                .collect();
+            let ranges = self
+                .state
+                .store
+                .read_records(&positions, &mut bytes)
+                .map_err(store::StoreError::Read)?;
+
             let mut copies = Vec::with_capacity(batch.len());
-            for (record, place) in batch.iter().zip(found) {
-                match place.and_then(|place| MessageRecordView::parse(&bytes[place]).ok()) {
+            for (record, range) in batch.iter().zip(ranges) {
+                match range.and_then(|range| MessageRecordView::parse(&bytes[range]).ok()) {
                     Some(view) => copies.push((*record, view)),
                     None => {
                         tracing::error!(
@@ -335,11 +367,12 @@ impl CompactionService {
                             phy_offset = record.phy_offset,
                             "the newest record of a key is damaged and cannot be kept"
                         );
-                        newest.discard(record);
+                        scan.discard(record);
                     }
                 }
             }
-            let end = self.append(queue, newest, copies)?;
+
+            let end = self.append(queue, scan, copies)?;
             if !self.state.wait_written(end, epoch) {
                 return Err(CompactionError::InDoubt);
             }
@@ -347,11 +380,12 @@ impl CompactionService {
         Ok(())
     }
 
-    /// Appends copies of those records that are still the newest. Returns the end of the log then.
+    /// Appends copies of the records that are still the newest of their key. Returns the end of the
+    /// log after that.
     fn append(
         &self,
         queue: &Arc<ConsumeQueue>,
-        newest: &QueueRangeCompactionScan<'_>,
+        scan: &QueueRangeCompactionScan<'_>,
         mut records: Vec<(CompactionKeyNewestRecord, MessageRecordView<'_>)>,
     ) -> Result<u64, CompactionError> {
         let store = &self.state.store;
@@ -360,19 +394,21 @@ impl CompactionService {
             if self.is_stopped() {
                 return Err(CompactionError::Stopped);
             }
-            records.retain(|(record, _)| newest.is_newest(record));
+            records.retain(|(record, _)| scan.is_newest(record));
             if records.is_empty() {
                 return Ok(store.appended_offset());
             }
+
             let properties: Vec<_> = records
                 .iter()
-                .map(|(_, view)| own_properties(view))
+                .map(|(_, view)| properties_for_copy(view))
                 .collect();
             let copies: Vec<_> = records
                 .iter()
                 .zip(&properties)
                 .map(|((record, view), properties)| (*record, copy_of(queue, view, properties)))
                 .collect();
+
             tries += 1;
             match store.append_copies(&copies) {
                 Ok(appended) => {
@@ -396,7 +432,7 @@ impl CompactionService {
     }
 }
 
-/// The number of these records that are copied together, at least one.
+/// The number of leading `records` that are copied in one batch; at least one.
 fn batch_len(records: &[CompactionKeyNewestRecord]) -> usize {
     let mut bytes = 0;
     let fits = |record: &&CompactionKeyNewestRecord| {
@@ -407,14 +443,15 @@ fn batch_len(records: &[CompactionKeyNewestRecord]) -> usize {
     count.max(1)
 }
 
-/// The properties of a copy. It does not enter the light queues that have the message already.
-fn own_properties<'a>(record: &MessageRecordView<'a>) -> Cow<'a, [u8]> {
+/// The properties for a copy of this record. The copy must not enter the light queues that already
+/// have the message.
+fn properties_for_copy<'a>(record: &MessageRecordView<'a>) -> Cow<'a, [u8]> {
     if record.property(LIGHT_QUEUE_PROPERTIES[0]).is_none() {
         return Cow::Borrowed(record.properties);
     }
-    let mut own = record.properties.to_vec();
-    remove_properties(&mut own, LIGHT_QUEUE_PROPERTIES);
-    Cow::Owned(own)
+    let mut properties = record.properties.to_vec();
+    remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
+    Cow::Owned(properties)
 }
 
 #[cfg(test)]

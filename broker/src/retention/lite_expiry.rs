@@ -1,7 +1,7 @@
-//! Removes lite topics that have got no message for the time that their parent allows
-//! (upstream `AbstractLiteLifecycleManager`), with their consumer offsets and leases.
+//! Removes lite topics that have received no message within their parent topic's expiration time
+//! (upstream `AbstractLiteLifecycleManager`), together with their consumer offsets and leases.
 //!
-//! A record of the log removes the queues, so all copies agree. Subscriptions stay.
+//! The queues are removed by a log record, so all replicas agree. Subscriptions are kept.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -10,8 +10,9 @@ use broker_core::BrokerState;
 use protocol::lite;
 use store::{PendingLightQueueRemoval, PutError};
 
-/// One step ends after this many pages, or when this many queues have expired.
+/// Maximum number of pages of queues that one step scans.
 const PAGES_PER_STEP: usize = 128;
+/// A step stops scanning once this many queues have expired.
 const REMOVALS_PER_STEP: usize = 8192;
 
 /// The state of a master's search for expired lite topics.
@@ -21,11 +22,11 @@ pub(crate) struct LiteTopicExpiryScanner {
     serving_consumers_since: Option<Duration>,
     /// When the last search began, on the monotonic clock.
     last_scan_at: Option<Duration>,
-    /// The parents that this search has not finished, each with its cursor.
+    /// The parent topics that the current search has not finished, each with its cursor.
     scan_cursors_by_parent_topic: Vec<(String, usize)>,
-    /// Records that are appended, and whose queues may still have offsets and leases.
+    /// Removals that are appended to the log, but whose queues may still have offsets and leases.
     removals: Vec<PendingLightQueueRemoval>,
-    /// When they were appended.
+    /// The epoch of the pending acknowledgements in which `removals` were appended.
     pending_ack_table_epoch: u64,
 }
 
@@ -41,65 +42,76 @@ impl LiteTopicExpiryScanner {
             };
             return;
         }
-        let result = self.finish(broker).and_then(|()| self.search(broker));
+        let result = self
+            .finish_removals(broker)
+            .and_then(|()| self.search(broker));
         if let Err(error) = result {
             tracing::debug!(%error, "expired lite topics are removed later");
         }
     }
 
-    fn finish(&mut self, broker: &BrokerState) -> Result<(), PutError> {
+    /// Once the pending removals are confirmed, deletes the offsets and leases of their queues.
+    fn finish_removals(&mut self, broker: &BrokerState) -> Result<(), PutError> {
         let store = &broker.store;
         let is_confirmed =
             |last: &PendingLightQueueRemoval| last.removal_end_phy_offset <= store.confirm_offset();
         if !self.removals.last().is_some_and(is_confirmed) {
             return Ok(());
         }
+
         let names = self
             .removals
             .iter()
             .flat_map(PendingLightQueueRemoval::names);
-        // A queue that has got a message since goes on with its old offsets.
-        let gone: Vec<&str> = names.filter(|q| store.light_queue(q).is_none()).collect();
-        let set: HashSet<&str> = gone.iter().copied().collect();
-        // Leases commit offsets, and a pop in between makes leases from an offset.
+        // A queue that has received a message since its removal continues with its old offsets.
+        let removed_queues: Vec<&str> = names.filter(|q| store.light_queue(q).is_none()).collect();
+        let removed_set: HashSet<&str> = removed_queues.iter().copied().collect();
+
+        // Leases are removed both before and after the offsets: a lease can commit an offset, and a
+        // pop in between can create leases from an offset.
         let remove_leases = || {
-            let mut ended = Vec::new();
+            let mut ended_leases = Vec::new();
             broker.pop_leases.remove_queues(|group, queue, _| {
-                let is_gone = set.contains(queue);
-                ended.extend(is_gone.then(|| (queue.to_owned(), group.to_owned())));
-                is_gone
+                let is_removed = removed_set.contains(queue);
+                ended_leases.extend(is_removed.then(|| (queue.to_owned(), group.to_owned())));
+                is_removed
             });
             // A message that has just arrived may wait for the end of such a lease.
-            for (queue, group) in ended {
+            for (queue, group) in ended_leases {
                 broker.wake_consumers(&queue, &group);
             }
         };
         remove_leases();
-        broker.state_log.forget_lite_queues(&gone)?;
+        broker.state_log.forget_lite_queues(&removed_queues)?;
         remove_leases();
+
         for removal in &self.removals {
             store.finish_removal(removal);
         }
-        tracing::debug!(count = gone.len(), "lite topics have expired");
+        tracing::debug!(count = removed_queues.len(), "lite topics have expired");
         self.removals.clear();
         Ok(())
     }
 
+    /// Continues the search for expired queues, and appends their removal to the log.
     fn search(&mut self, broker: &BrokerState) -> Result<(), PutError> {
-        // Each removal would make a new master begin again to read the leases, and all pops wait.
+        // Each removal would make a new master restart loading the leases, for which all pops wait.
         if !self.removals.is_empty() || !broker.pop_leases.is_loaded() {
             return Ok(());
         }
+
         let config = broker.node.config();
         let clock = &broker.node.clock;
-        let since = *self
+        let serving_since = *self
             .serving_consumers_since
             .get_or_insert_with(|| clock.monotonic());
         let min_ttl = Duration::from_millis(config.min_lite_ttl.unsigned_abs());
-        // After an outage or a restore, all may look expired before a consumer could read them.
-        if clock.monotonic().saturating_sub(since) < min_ttl {
+        // After an outage or a restore, all queues may look expired before a consumer could read
+        // them.
+        if clock.monotonic().saturating_sub(serving_since) < min_ttl {
             return Ok(());
         }
+
         let interval = Duration::from_millis(config.lite_ttl_check_interval.unsigned_abs());
         let is_due = |last: Duration| clock.monotonic().saturating_sub(last) >= interval;
         if self.scan_cursors_by_parent_topic.is_empty() && self.last_scan_at.is_none_or(is_due) {
@@ -107,29 +119,37 @@ impl LiteTopicExpiryScanner {
             let parents = broker.store.light_queue_parents().into_iter();
             self.scan_cursors_by_parent_topic = parents.map(|parent| (parent, 0)).collect();
         }
+
         let mut expired = Vec::new();
         for _ in 0..PAGES_PER_STEP {
             let Some((parent, cursor)) = self.scan_cursors_by_parent_topic.pop() else {
                 break;
             };
             let topic = broker.metadata.topics.get(&parent);
-            let Some(time) = topic.and_then(|t| lite::expiration(&t.config.attributes)) else {
+            let Some(expiration) =
+                topic.and_then(|topic| lite::expiration(&topic.config.attributes))
+            else {
                 continue;
             };
-            let time = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-            let oldest = clock.now_ms().saturating_sub(time.max(config.min_lite_ttl));
-            let (page, next) = broker.store.light_queue_page(&parent, cursor);
+            let expiration_ms = i64::try_from(expiration.as_millis()).unwrap_or(i64::MAX);
+            let cutoff_ms = clock
+                .now_ms()
+                .saturating_sub(expiration_ms.max(config.min_lite_ttl));
+
+            let (page, next_cursor) = broker.store.light_queue_page(&parent, cursor);
             expired.extend(page.into_iter().filter_map(|(queue, info)| {
-                let is_quiet = info.next_append_offset == info.max_offset;
-                (is_quiet && info.last_store_timestamp < oldest).then_some((queue, info.max_offset))
+                let has_pending_appends = info.next_append_offset != info.max_offset;
+                let is_expired = !has_pending_appends && info.last_store_timestamp < cutoff_ms;
+                is_expired.then_some((queue, info.max_offset))
             }));
             self.scan_cursors_by_parent_topic
-                .extend(next.map(|next| (parent, next)));
+                .extend(next_cursor.map(|next_cursor| (parent, next_cursor)));
             if expired.len() >= REMOVALS_PER_STEP {
                 break;
             }
         }
-        // After a refusal, the next search finds the rest again.
+
+        // If the log rejects a removal, the next search finds the remaining queues again.
         let mut rest = &expired[..];
         while !rest.is_empty() {
             let removal = broker.state_log.remove_lite_queues(rest)?;

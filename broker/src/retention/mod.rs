@@ -1,4 +1,4 @@
-//! Retention by other rules than the age of a log file.
+//! Retention rules other than the age of a log file.
 
 pub(crate) mod compaction;
 pub(crate) mod lite_expiry;

@@ -1,5 +1,5 @@
-//! Messages from producers. Functions here return data, not frames, except that responses to sends
-//! are written from a prepared template.
+//! Handles messages from producers. The functions here return data, not frames, except that send
+//! responses are written from a prepared template.
 
 pub(crate) mod put;
 pub(crate) mod quotas;

@@ -52,8 +52,8 @@ use crate::request_error::RequestError;
 pub(crate) const MAX_PROPERTIES_BYTES: usize = 32_767;
 /// Number of queues of a dead-letter topic.
 const DLQ_QUEUES: i32 = 1;
-/// Most messages in one batch. Without a limit, one frame with empty messages could create a
-/// million records.
+/// Maximum number of messages in one batch. Without a limit, one frame with empty messages could
+/// create a million records.
 const MAX_BATCH_MESSAGES: usize = 65_536;
 /// The two bits of `sysFlag` that mark a message of a transaction.
 const TRANSACTION_BITS: i32 = 0xC;
@@ -71,7 +71,7 @@ pub(crate) struct ProducerSendRequest<'a> {
     pub(crate) uses_max_reconsume_times: bool,
     /// Bytes of this connection's requests that are not answered yet.
     pub(crate) connection_in_flight_bytes: usize,
-    /// Those of this connection.
+    /// The quota permits of this connection.
     pub(crate) quota_permits: &'a ConnectionQuotaPermits,
     pub(crate) throttle_mode: SendThrottleMode,
 }
@@ -89,26 +89,49 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
 /// The result for a message that was appended but is not written yet.
 pub(crate) struct AppendedMessage<'a> {
     pub(crate) topic: ResolvedTopic<'a>,
-    /// As of before the append. Otherwise the topic's record may be behind the message.
+    /// Whether the name servers knew the topic before the append. If not, the topic's record may
+    /// come after the message in the log.
     pub(crate) was_topic_known_to_namesrv: bool,
     pub(crate) queue_id: i32,
     pub(crate) appended: AppendResult,
     /// How durable the message must be before the response is sent.
     pub(crate) ack_level: SendAckLevel,
-    /// The response code of that answer: success, or SLAVE_NOT_AVAILABLE.
+    /// The code to respond with once the message is durable: success, or SLAVE_NOT_AVAILABLE.
     pub(crate) response_code: i32,
-    /// With which the producer decides on the message later.
+    /// The handle with which the producer can later commit, roll back or recall the message.
     pub(crate) handle: Option<TransactionOrRecallHandle>,
     /// How long a quota delays the response, with [`SendThrottleMode::DelayedResponse`].
     pub(crate) quota_delay: Duration,
 }
 
-/// What a producer needs to decide on its message later.
+/// The handle with which a producer can later commit, roll back or recall its message.
 pub(crate) enum TransactionOrRecallHandle {
     /// The id of the transaction.
     Transaction(Box<str>),
     /// The handle to recall a message that waits for its delivery time.
     Recall(Box<str>),
+}
+
+/// The special ways in which a single message is stored. None applies to an ordinary message.
+#[derive(Clone, Copy)]
+struct MessageHandling {
+    /// The message was retried too often, and goes to the dead-letter topic.
+    is_dead_letter: bool,
+    /// The message begins a transaction, and waits in the half topic.
+    is_half_message: bool,
+    /// If positive, the message waits in the queue of this delay level.
+    delay_level: i32,
+    /// If set, the message waits in the timer topic until this time, in ms.
+    timer_slot: Option<i64>,
+}
+
+/// A message of a batch that has been checked, and whose properties are complete.
+struct BatchEntry<'a> {
+    flag: i32,
+    body: &'a [u8],
+    /// The range of this message's properties in the buffer that the whole batch shares.
+    properties: Range<usize>,
+    scanned: ScannedMessageProperties,
 }
 
 /// Settings and topics that are looked up once and used for all messages of a socket read.
@@ -137,7 +160,7 @@ impl Default for PutMessageBuffers {
 }
 
 impl PutMessageBuffers {
-    /// Frees what is too large to be kept outside the memory budget.
+    /// Frees buffers that are too large to be kept outside the memory budget.
     #[inline]
     pub(crate) fn release_large(&mut self) {
         if self.properties.capacity() > memory::SMALL_BYTES {
@@ -145,7 +168,8 @@ impl PutMessageBuffers {
         }
     }
 
-    /// Returns a random queue. It uses xorshift, which is good enough to spread load.
+    /// Returns a random queue id below `limit`. It uses xorshift, which is good enough to spread
+    /// load.
     fn random_below(&mut self, limit: i32) -> i32 {
         self.rng_state ^= self.rng_state << 13;
         self.rng_state ^= self.rng_state >> 17;
@@ -177,71 +201,80 @@ impl<'a> MessageAppender<'a> {
     pub(crate) fn put(
         &self,
         scratch: &mut PutMessageBuffers,
-        sent: &Authorized<ProducerSendRequest<'_>>,
+        request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<AppendedMessage<'a>, SendNotAppendedReason> {
-        let (topic, queue_id) = self.check(scratch, sent)?;
-        let delay = quotas::admit_send(self.broker, sent, &topic)?;
+        let (topic, queue_id) = self.check(scratch, request)?;
+        let delay = quotas::admit_send(self.broker, request, &topic)?;
         let was_topic_registered = topic.is_registered();
-        let mut stored = if sent.is_batch {
-            self.put_batch(scratch, sent, topic, queue_id)?
+
+        let mut stored = if request.is_batch {
+            self.put_batch(scratch, request, topic, queue_id)?
         } else {
-            self.put_one(scratch, sent, topic, queue_id)?
+            self.put_one(scratch, request, topic, queue_id)?
         };
+
         stored.quota_delay = delay;
         // A retry may have gone to the dead-letter topic instead.
         stored.was_topic_known_to_namesrv = was_topic_registered && stored.topic.is_registered();
         Ok(stored)
     }
 
-    /// Returns the topic and the queue.
+    /// Checks that the broker and the topic accept this request. Returns the topic and the queue
+    /// id.
     #[inline]
     fn check(
         &self,
         scratch: &mut PutMessageBuffers,
-        sent: &Authorized<ProducerSendRequest<'_>>,
+        request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<(ResolvedTopic<'a>, i32), RequestError> {
-        let header = sent.header;
+        let header = request.header;
         if let Err(error) = self.broker.accepts_sends() {
-            // A master that lacks slaves refuses at once, so that clients use other groups.
+            // A master that lacks slaves rejects sends immediately, so that clients use other
+            // groups.
             return Err(RequestError {
                 is_not_master: !is_serving_master(self.broker),
                 ..error.into()
             });
         }
-        let of_connection = i64::try_from(sent.connection_in_flight_bytes).unwrap_or(i64::MAX);
+
+        let connection_bytes =
+            i64::try_from(request.connection_in_flight_bytes).unwrap_or(i64::MAX);
         if self.broker.pending_send_acks.bytes_in_flight() > self.config.max_in_flight_bytes
-            || of_connection > self.config.max_in_flight_bytes_per_connection
+            || connection_bytes > self.config.max_in_flight_bytes_per_connection
         {
             return Err(busy());
         }
+
         let opens_at = self.config.start_accept_send_request_time_stamp;
         if opens_at > 0 && self.broker.node.clock.now_ms() < opens_at {
             return Err(RequestError::system_error(format!(
                 "broker unable to service, until {opens_at}"
             )));
         }
-        let topic = self.destination(sent)?;
-        let queues = topic
+
+        let topic = self.destination(request)?;
+        let queue_count = topic
             .config
             .read_queue_nums
             .max(topic.config.write_queue_nums);
         let queue_id = match header.queue_id {
-            id if id >= queues => {
+            id if id >= queue_count => {
                 return Err(RequestError::system_error(format!(
-                    "request queueId[{id}] is illegal, topic[{}] has {queues} queues, producer: {}",
+                    "request queueId[{id}] is illegal, topic[{}] has {queue_count} queues, producer: {}",
                     header.topic,
-                    sent.principal().address()
+                    request.principal().address()
                 )));
             }
             id if id < 0 => scratch.random_below(topic.config.write_queue_nums),
             id => id,
         };
-        if sent.body.len() > usize::try_from(self.config.max_message_size).unwrap_or(0) {
+
+        if request.body.len() > usize::try_from(self.config.max_message_size).unwrap_or(0) {
             return Err(self.illegal());
         }
-        // The 4.x consumers for Java fail with such a message, and lose those beside it. In a
-        // compacted topic it deletes a key.
-        if sent.body.is_empty() && !topic.is_compacted {
+        // Java consumers of 4.x fail on an empty message, and lose the others in the same response.
+        // In a compacted topic, an empty message deletes a key.
+        if request.body.is_empty() && !topic.is_compacted {
             return Err(RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
                 "the message has no body",
@@ -250,30 +283,32 @@ impl<'a> MessageAppender<'a> {
         Ok((topic, queue_id))
     }
 
+    /// Completes the properties of a single message, and appends it to its topic or to the system
+    /// topic in which it has to wait.
     fn put_one(
         &self,
         scratch: &mut PutMessageBuffers,
-        sent: &Authorized<ProducerSendRequest<'_>>,
+        request: &Authorized<ProducerSendRequest<'_>>,
         topic: ResolvedTopic<'a>,
         queue_id: i32,
     ) -> Result<AppendedMessage<'a>, RequestError> {
-        let header = sent.header;
+        let header = request.header;
         let properties = &mut scratch.properties;
         properties.clear();
         let layout = header.append_properties(properties);
         close_properties(properties);
-        let mut seen = scratch.scan_cache.scan(layout, properties);
-        if seen.has_invalid_delay {
+        let mut scanned = scratch.scan_cache.scan(layout, properties);
+        if scanned.has_invalid_delay {
             return Err(invalid_delay());
         }
         if topic.is_compacted {
-            check_key(&properties[seen.keys.clone()])?;
+            check_key(&properties[scanned.keys.clone()])?;
         }
 
-        let (topic, queue_id, dead) = match self.dead_letter(sent)? {
+        let (topic, queue_id, is_dead_letter) = match self.dead_letter(request)? {
             Some(dead_letters) => (ResolvedTopic::Made(dead_letters), 0, true),
             // The queue is the priority, whatever the client chose (upstream 5.4 and newer).
-            None => match seen.priority {
+            None => match scanned.priority {
                 Some(priority) => {
                     let highest = topic.config.write_queue_nums - 1;
                     (topic, priority.min(highest).max(0), false)
@@ -281,141 +316,215 @@ impl<'a> MessageAppender<'a> {
                 None => (topic, queue_id, false),
             },
         };
-        let half = (seen.is_transactional || header.sys_flag & TRANSACTION_BITS != 0)
-            && self.is_half_message(header, &seen, properties)?;
-        // The delay of a half message starts when it is committed.
-        let delay_level = if dead || half {
-            0
-        } else {
-            seen.delay_level.min(self.broker.schedule.levels().max())
-        };
-        let slot = if seen.has_delivery_time && delay_level <= 0 {
-            // A half message waits for its time after its commit, but a time that cannot be kept is
-            // refused at once.
-            self.timer_slot(properties)?.filter(|_| !half)
-        } else {
-            None
-        };
+        let handling = self.choose_handling(header, &scanned, properties, is_dead_letter)?;
+        let MessageHandling {
+            is_half_message,
+            delay_level,
+            timer_slot,
+            ..
+        } = handling;
 
-        if (seen.is_multi_dispatch || topic.is_lite_parent) && !dead {
-            seen = self.choose_light_queues(sent, &topic, properties)?;
+        if (scanned.is_multi_dispatch || topic.is_lite_parent) && !is_dead_letter {
+            scanned = self.choose_light_queues(request, &topic, properties)?;
         }
 
-        debug_assert!(seen.has_reserved_property || !has_broker_properties(properties));
-        // Changes that few messages need. Properties are removed before others are added.
-        if seen.has_reserved_property || seen.has_delivery_time || dead || delay_level > 0 || half {
-            if seen.has_reserved_property {
-                strip_broker_properties(properties)?;
-            }
-            if seen.has_delivery_time && delay_level > 0 {
-                remove_properties(properties, TIMER_PROPERTIES);
-            }
-            if dead {
-                set_property(properties, "DELAY", b"0");
-                remove_properties(properties, LIGHT_QUEUE_PROPERTIES);
-            }
-            if delay_level > 0 {
-                set_property(properties, "REAL_TOPIC", topic.name().as_bytes());
-                set_property(properties, "REAL_QID", queue_id.to_string().as_bytes());
-            }
-            if half {
-                if seen.unique_key.is_empty() {
-                    let key = self.broker.node.next_unique_key();
-                    push_property(properties, "UNIQ_KEY", key.as_bytes());
-                }
-                half_message::prepare(properties, topic.name(), queue_id);
-            }
-            if let Some(slot) = slot {
-                set_target(properties, topic.name(), queue_id, slot);
-            }
-            seen = scan(properties);
+        // Complete the properties. Each change invalidates the scanned ranges.
+        debug_assert!(scanned.has_reserved_property || !has_broker_properties(properties));
+        let needs_rewrite = scanned.has_reserved_property
+            || scanned.has_delivery_time
+            || is_dead_letter
+            || delay_level > 0
+            || is_half_message;
+        if needs_rewrite {
+            self.rewrite_properties(properties, &scanned, handling, &topic, queue_id)?;
+            scanned = scan(properties);
         }
-        if seen.unique_key.is_empty() {
-            push_property(
-                properties,
-                "UNIQ_KEY",
-                self.broker.node.next_unique_key().as_bytes(),
-            );
-            seen = scan(properties);
+        if scanned.unique_key.is_empty() {
+            self.push_unique_key(properties);
+            scanned = scan(properties);
         }
         properties.extend_from_slice(&self.broker.node.added_message_properties());
-        let kept = slot.map_or(0, |_| TIMER_PROPERTY_BYTES);
-        if properties.len() + kept > MAX_PROPERTIES_BYTES {
+
+        let reserved_bytes = timer_slot.map_or(0, |_| TIMER_PROPERTY_BYTES);
+        if properties.len() + reserved_bytes > MAX_PROPERTIES_BYTES {
             return Err(self.illegal());
         }
 
-        let part = |place: Range<usize>| plain_text(&properties[place]);
-        let (scheduled, half_topic);
-        let (stored_under, stored_queue, tags_code) = if delay_level > 0 {
-            scheduled =
+        // A message that has to wait is stored in a system topic instead of its own.
+        let text_at = |range: Range<usize>| plain_text(&properties[range]);
+        let waiting_topic;
+        let (stored_topic, stored_queue_id, tags_code) = if delay_level > 0 {
+            waiting_topic =
                 system_topic(self.broker, SCHEDULE_TOPIC).map_err(|e| self.map_put_error(&e))?;
-            (
-                &scheduled,
-                delay_level - 1,
-                TagsCode::DelayMs(self.broker.schedule.levels().delay_ms(delay_level)),
-            )
-        } else if half {
-            half_topic =
-                system_topic(self.broker, TRANS_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
-            (&half_topic, 0, TagsCode::Hash(tags_code(part(seen.tags)?)))
-        } else if slot.is_some() {
-            scheduled =
-                system_topic(self.broker, TIMER_TOPIC).map_err(|e| self.map_put_error(&e))?;
-            (&scheduled, 0, TagsCode::Hash(tags_code(part(seen.tags)?)))
+            let delay_ms = self.broker.schedule.levels().delay_ms(delay_level);
+            (&waiting_topic, delay_level - 1, TagsCode::DelayMs(delay_ms))
+        } else if is_half_message || timer_slot.is_some() {
+            let name = if is_half_message {
+                TRANS_HALF_TOPIC
+            } else {
+                TIMER_TOPIC
+            };
+            waiting_topic = system_topic(self.broker, name).map_err(|e| self.map_put_error(&e))?;
+            let tags_hash = tags_code(text_at(scanned.tags)?);
+            (&waiting_topic, 0, TagsCode::Hash(tags_hash))
         } else {
-            (
-                &*topic,
-                queue_id,
-                TagsCode::Hash(tags_code(part(seen.tags)?)),
-            )
+            let tags_hash = tags_code(text_at(scanned.tags)?);
+            (&*topic, queue_id, TagsCode::Hash(tags_hash))
         };
-        let unique_key = part(seen.unique_key)?;
+
+        let unique_key = text_at(scanned.unique_key)?;
         let message = PutMessage {
-            queue: queue_of(self.broker, stored_under, stored_queue)
+            queue: queue_of(self.broker, stored_topic, stored_queue_id)
                 .map_err(|e| self.map_put_error(&e))?,
             flag: header.flag,
             // Clear the transaction bits, as upstream does. With them, the half message would not
             // enter any queue.
             sys_flag: header.sys_flag & !TRANSACTION_BITS,
             born_timestamp: header.born_timestamp,
-            born_host: sent.principal().address(),
+            born_host: request.principal().address(),
             store_host: self.broker.node.store_host(),
             reconsume_times: header.reconsume_times,
             prepared_transaction_offset: 0,
-            body: sent.body,
+            body: request.body,
             properties,
             tags_code,
             unique_key,
-            keys: part(seen.keys)?,
+            keys: text_at(scanned.keys)?,
         };
         let appended = self.append(&[message])?;
+
         // A half message is counted for its real topic only when it is committed.
-        self.count(if half { stored_under } else { &topic }, &appended);
-        let recall = slot.filter(|_| !topic.name().starts_with(RETRY_GROUP_TOPIC_PREFIX));
-        let ticket = match recall {
-            // As in upstream, the handle contains a time within the slot.
-            Some(slot) => Some(TransactionOrRecallHandle::Recall(
-                RecallHandle {
-                    topic: topic.name().to_owned(),
-                    broker_name: self.broker.node.name().to_owned(),
-                    delivery_timestamp_ms: slot + 1,
-                    unique_key: unique_key.to_owned(),
-                }
-                .encode()
-                .into(),
-            )),
-            None => half.then(|| TransactionOrRecallHandle::Transaction(unique_key.into())),
-        };
-        Ok(self.stored(topic, queue_id, seen.skips_store_wait, appended, ticket))
+        self.count(
+            if is_half_message {
+                stored_topic
+            } else {
+                &topic
+            },
+            &appended,
+        );
+        let handle = self.producer_handle(&topic, handling, unique_key);
+        Ok(self.stored(topic, queue_id, scanned.skips_store_wait, appended, handle))
     }
 
-    /// Decides which light queues a message enters, and returns what its properties have then. Only
-    /// the broker names the queue of a lite topic: a consumed message that is sent on must not
-    /// enter its lite topic again.
+    /// Decides whether a single message is a half message, is delayed, or waits for a delivery time.
+    #[inline]
+    fn choose_handling(
+        &self,
+        header: &SendHeader<'_>,
+        scanned: &ScannedMessageProperties,
+        properties: &[u8],
+        is_dead_letter: bool,
+    ) -> Result<MessageHandling, RequestError> {
+        let has_transaction_mark =
+            scanned.is_transactional || header.sys_flag & TRANSACTION_BITS != 0;
+        let is_half_message =
+            has_transaction_mark && self.is_half_message(header, scanned, properties)?;
+
+        // The delay of a half message starts when it is committed.
+        let delay_level = if is_dead_letter || is_half_message {
+            0
+        } else {
+            scanned.delay_level.min(self.broker.schedule.levels().max())
+        };
+
+        let timer_slot = if scanned.has_delivery_time && delay_level <= 0 {
+            // A half message waits for its delivery time only after its commit, but an illegal time
+            // is rejected immediately.
+            let slot = self.timer_slot(properties)?;
+            if is_half_message { None } else { slot }
+        } else {
+            None
+        };
+
+        Ok(MessageHandling {
+            is_dead_letter,
+            is_half_message,
+            delay_level,
+            timer_slot,
+        })
+    }
+
+    /// Makes the changes to the properties that few messages need: removes the properties that
+    /// producers may not set, and adds those that `handling` requires.
+    #[inline]
+    fn rewrite_properties(
+        &self,
+        properties: &mut Vec<u8>,
+        scanned: &ScannedMessageProperties,
+        handling: MessageHandling,
+        topic: &Topic,
+        queue_id: i32,
+    ) -> Result<(), RequestError> {
+        // Properties are removed before others are added.
+        if scanned.has_reserved_property {
+            strip_broker_properties(properties)?;
+        }
+        if scanned.has_delivery_time && handling.delay_level > 0 {
+            remove_properties(properties, TIMER_PROPERTIES);
+        }
+        if handling.is_dead_letter {
+            set_property(properties, "DELAY", b"0");
+            remove_properties(properties, LIGHT_QUEUE_PROPERTIES);
+        }
+
+        // A message that waits in a system topic records where it must be delivered.
+        if handling.delay_level > 0 {
+            set_property(properties, "REAL_TOPIC", topic.name().as_bytes());
+            set_property(properties, "REAL_QID", queue_id.to_string().as_bytes());
+        }
+        if handling.is_half_message {
+            if scanned.unique_key.is_empty() {
+                self.push_unique_key(properties);
+            }
+            half_message::prepare(properties, topic.name(), queue_id);
+        }
+        if let Some(slot) = handling.timer_slot {
+            set_target(properties, topic.name(), queue_id, slot);
+        }
+        Ok(())
+    }
+
+    /// Adds a new `UNIQ_KEY` to the properties of a message that has none.
+    #[inline]
+    fn push_unique_key(&self, properties: &mut Vec<u8>) {
+        let key = self.broker.node.next_unique_key();
+        push_property(properties, "UNIQ_KEY", key.as_bytes());
+    }
+
+    /// The handle that the producer gets for a timer message or a half message.
+    #[inline]
+    fn producer_handle(
+        &self,
+        topic: &Topic,
+        handling: MessageHandling,
+        unique_key: &str,
+    ) -> Option<TransactionOrRecallHandle> {
+        if let Some(slot) = handling.timer_slot
+            && !topic.name().starts_with(RETRY_GROUP_TOPIC_PREFIX)
+        {
+            let recall = RecallHandle {
+                topic: topic.name().to_owned(),
+                broker_name: self.broker.node.name().to_owned(),
+                // As in upstream, the handle contains a time within the slot.
+                delivery_timestamp_ms: slot + 1,
+                unique_key: unique_key.to_owned(),
+            };
+            return Some(TransactionOrRecallHandle::Recall(recall.encode().into()));
+        }
+
+        handling
+            .is_half_message
+            .then(|| TransactionOrRecallHandle::Transaction(unique_key.into()))
+    }
+
+    /// Decides which light queues a message enters, and returns a new scan of its properties.
+    ///
+    /// Only the broker names the queue of a lite topic: a consumed message that is sent again must
+    /// not re-enter its lite topic.
     #[inline(never)]
     fn choose_light_queues(
         &self,
-        sent: &Authorized<ProducerSendRequest<'_>>,
+        request: &Authorized<ProducerSendRequest<'_>>,
         topic: &Topic,
         properties: &mut Vec<u8>,
     ) -> Result<ScannedMessageProperties, RequestError> {
@@ -423,202 +532,241 @@ impl<'a> MessageAppender<'a> {
         if topic.is_lite_parent || light_queues(plain_text(properties)?).any(is_lite_queue) {
             remove_property(properties, lite::QUEUES_PROPERTY);
         } else {
-            self.check_light_queues(sent, properties)?;
+            self.check_light_queues(request, properties)?;
         }
-        let name = find_property(properties, lite::LITE_TOPIC_PROPERTY);
-        if let Some(name) = name.filter(|name| topic.is_lite_parent && !name.is_empty()) {
-            let name = plain_text(name)?;
+
+        if let Some(name_bytes) = find_property(properties, lite::LITE_TOPIC_PROPERTY)
+            && topic.is_lite_parent
+            && !name_bytes.is_empty()
+        {
+            let name = plain_text(name_bytes)?;
             validate_lite_topic(self.config, name).map_err(|error| {
                 RequestError::new(response_code::MESSAGE_ILLEGAL, error.to_string())
             })?;
             let queue = lite::queue_name(topic.name(), name);
-            // The store looks for it only in the first place.
-            let others = properties.len();
+
+            // Move the new property to the front, because the store looks for it only there.
+            let other_bytes = properties.len();
             push_property(properties, lite::QUEUES_PROPERTY, queue.as_bytes());
-            properties.rotate_left(others);
+            properties.rotate_left(other_bytes);
         }
+
         Ok(scan(properties))
     }
 
-    /// Each light queue that a message enters needs the permission of a send to it. A retry enters
-    /// none.
+    /// Checks that the producer may send to each light queue that the message enters. A retry
+    /// enters none.
     #[cold]
     fn check_light_queues(
         &self,
-        sent: &Authorized<ProducerSendRequest<'_>>,
+        request: &Authorized<ProducerSendRequest<'_>>,
         properties: &[u8],
     ) -> Result<(), RequestError> {
         if !self.config.enable_multi_dispatch
-            || sent.header.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+            || request.header.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
         {
             return Ok(());
         }
+
         let properties = String::from_utf8_lossy(properties);
         let resources: AclResources<'_> = light_queues(&properties).map(published).collect();
-        sent.principal().check(
-            sent.request_code,
+        request.principal().check(
+            request.request_code,
             || wanting(&resources),
             || names_of(&resources),
         )
     }
 
-    /// The slot of a message with a delivery time; None if it is due already.
+    /// The timer slot of a message with a delivery time; `None` if it is already due.
     #[cold]
     fn timer_slot(&self, properties: &[u8]) -> Result<Option<i64>, RequestError> {
-        let rules = TimerDeliveryTimeLimits::new(self.broker, self.config);
-        let slot = out_ms(properties, self.broker.node.clock.now_ms(), &rules);
+        let limits = TimerDeliveryTimeLimits::new(self.broker, self.config);
+        let slot = out_ms(properties, self.broker.node.clock.now_ms(), &limits);
         if slot != Ok(None) && !self.broker.timers.settings().enabled {
             return Err(RequestError::system_error(
                 "accurate timer message is not enabled, timerWheelEnable is false",
             ));
         }
-        slot.map_err(|_| RequestError::illegal_delivery_time(rules.max_delay_ms))
+        slot.map_err(|_| RequestError::illegal_delivery_time(limits.max_delay_ms))
     }
 
+    /// Checks all messages of a batch, and appends them together.
     fn put_batch(
         &self,
         scratch: &mut PutMessageBuffers,
-        sent: &Authorized<ProducerSendRequest<'_>>,
+        request: &Authorized<ProducerSendRequest<'_>>,
         topic: ResolvedTopic<'a>,
         queue_id: i32,
     ) -> Result<AppendedMessage<'a>, RequestError> {
-        let header = sent.header;
-        let illegal = |why: String| RequestError::new(response_code::MESSAGE_ILLEGAL, why);
+        let header = request.header;
+        self.check_batch_header(header)?;
+
+        // The messages inherit some of the properties of the batch itself.
+        let buffer = &mut scratch.properties;
+        buffer.clear();
+        header.append_properties(buffer);
+        let inherited = inheritable(buffer);
+        buffer.clear();
+
+        // Collect the final properties of all messages in one buffer.
+        let mut entries: SmallVec<[BatchEntry<'_>; 16]> = SmallVec::new();
+        for decoded in batch_messages(request.body) {
+            let message =
+                decoded.map_err(|e| illegal_batch(format!("the batch cannot be read: {e}")))?;
+            if entries.len() == MAX_BATCH_MESSAGES {
+                return Err(illegal_batch(format!(
+                    "more than {MAX_BATCH_MESSAGES} messages in a batch"
+                )));
+            }
+            let mut scanned = self.check_batch_message(&topic, message.properties, message.body)?;
+
+            let start = buffer.len();
+            if scanned.has_reserved_property
+                || scanned.is_transactional
+                || scanned.unique_key.is_empty()
+            {
+                let rewritten = self.rewrite_batch_properties(message.properties, &scanned)?;
+                scanned = scan(&rewritten);
+                buffer.extend_from_slice(&rewritten);
+            } else {
+                buffer.extend_from_slice(message.properties);
+            }
+            close_properties(buffer);
+
+            if !inherited.is_empty() {
+                // Without this limit, a small request could grow to gigabytes.
+                let max_bytes = usize::try_from(self.config.max_message_size).unwrap_or(0);
+                if inherited.len() * entries.len() > max_bytes {
+                    return Err(self.illegal());
+                }
+                inherit(buffer, message.properties, &inherited);
+            }
+            if scanned.is_multi_dispatch || topic.is_lite_parent {
+                let mut properties = buffer.split_off(start);
+                scanned = self.choose_light_queues(request, &topic, &mut properties)?;
+                buffer.append(&mut properties);
+            }
+            buffer.extend_from_slice(&self.broker.node.added_message_properties());
+
+            if buffer.len() - start > MAX_PROPERTIES_BYTES {
+                return Err(self.illegal());
+            }
+            entries.push(BatchEntry {
+                flag: message.flag,
+                body: message.body,
+                properties: start..buffer.len(),
+                scanned,
+            });
+        }
+        if entries.is_empty() {
+            return Err(illegal_batch("the batch is empty"));
+        }
+
+        let queue = queue_of(self.broker, &topic, queue_id).map_err(|e| self.map_put_error(&e))?;
+        let text = plain_text(buffer)?;
+        let mut messages: SmallVec<[PutMessage<'_>; 16]> = SmallVec::with_capacity(entries.len());
+        for entry in &entries {
+            let properties = &text[entry.properties.clone()];
+            messages.push(PutMessage {
+                queue,
+                flag: entry.flag,
+                sys_flag: header.sys_flag,
+                born_timestamp: header.born_timestamp,
+                born_host: request.principal().address(),
+                store_host: self.broker.node.store_host(),
+                reconsume_times: header.reconsume_times,
+                prepared_transaction_offset: 0,
+                body: entry.body,
+                properties: properties.as_bytes(),
+                tags_code: TagsCode::Hash(tags_code(&properties[entry.scanned.tags.clone()])),
+                unique_key: &properties[entry.scanned.unique_key.clone()],
+                keys: &properties[entry.scanned.keys.clone()],
+            });
+        }
+
+        let skips_store_wait = entries.iter().all(|entry| entry.scanned.skips_store_wait);
+        let appended = self.append(&messages)?;
+        drop(messages);
+        self.count(&topic, &appended);
+        Ok(self.stored(topic, queue_id, skips_store_wait, appended, None))
+    }
+
+    /// Checks the request header of a batch.
+    #[inline]
+    fn check_batch_header(&self, header: &SendHeader<'_>) -> Result<(), RequestError> {
         if header.topic.len() > MAX_TOPIC_BYTES {
-            return Err(illegal(format!(
+            return Err(illegal_batch(format!(
                 "message topic length over {MAX_TOPIC_BYTES}"
             )));
         }
         if header.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
-            return Err(illegal(
-                "batch request does not support retry group".to_owned(),
-            ));
+            return Err(illegal_batch("batch request does not support retry group"));
         }
-        // The property TRAN_MSG does not count: a message of a committed transaction still has it
-        // when a consumer sends it on.
+
+        // The property TRAN_MSG is ignored: a message of a committed transaction still has it when a
+        // consumer sends it again.
         if header.sys_flag & TRANSACTION_BITS != 0 {
             self.allows_transactions()?;
-            return Err(illegal(
-                "messages of a batch cannot be transaction messages".to_owned(),
+            return Err(illegal_batch(
+                "messages of a batch cannot be transaction messages",
             ));
         }
-        struct DecodedBatchSendMessage<'a> {
-            flag: i32,
-            body: &'a [u8],
-            /// Range of this message's properties in the buffer of all properties.
-            properties: Range<usize>,
-            scanned: ScannedMessageProperties,
+        Ok(())
+    }
+
+    /// Checks one message of a batch, and returns the scan of its properties.
+    #[inline]
+    fn check_batch_message(
+        &self,
+        topic: &Topic,
+        properties: &[u8],
+        body: &[u8],
+    ) -> Result<ScannedMessageProperties, RequestError> {
+        let scanned = scan(plain_text(properties)?.as_bytes());
+        if scanned.has_invalid_delay {
+            return Err(invalid_delay());
         }
-        let all = &mut scratch.properties;
-        all.clear();
-        header.append_properties(all);
-        let inherited = inheritable(all);
-        all.clear();
-        let mut messages: SmallVec<[DecodedBatchSendMessage<'_>; 16]> = SmallVec::new();
-        for inner in batch_messages(sent.body) {
-            let inner = inner.map_err(|e| illegal(format!("the batch cannot be read: {e}")))?;
-            if messages.len() == MAX_BATCH_MESSAGES {
-                return Err(illegal(format!(
-                    "more than {MAX_BATCH_MESSAGES} messages in a batch"
-                )));
-            }
-            let start = all.len();
-            let mut seen = scan(plain_text(inner.properties)?.as_bytes());
-            if seen.has_invalid_delay {
-                return Err(invalid_delay());
-            }
-            if topic.is_compacted {
-                check_key(&inner.properties[seen.keys.clone()])?;
-            } else if inner.body.is_empty() {
-                return Err(illegal("a message of the batch has no body".to_owned()));
-            }
-            // A level counts before a delivery time, as for a single message.
-            let is_delayed = if seen.delay_level > 0 {
-                !has_waited(inner.properties)
-            } else {
-                seen.has_delivery_time && !matches!(self.timer_slot(inner.properties), Ok(None))
-            };
-            if is_delayed {
-                return Err(illegal("messages of a batch cannot be delayed".to_owned()));
-            }
-            if seen.has_reserved_property || seen.is_transactional || seen.unique_key.is_empty() {
-                let mut own = inner.properties.to_vec();
-                strip_broker_properties(&mut own)?;
-                if seen.is_transactional {
-                    // It would begin a transaction when a consumer sends the message on.
-                    remove_property(&mut own, property::TRAN_MSG);
-                }
-                if seen.delay_level > 0 {
-                    remove_property(&mut own, "DELAY");
-                    remove_properties(&mut own, TIMER_PROPERTIES);
-                }
-                if seen.unique_key.is_empty() {
-                    push_property(
-                        &mut own,
-                        "UNIQ_KEY",
-                        self.broker.node.next_unique_key().as_bytes(),
-                    );
-                }
-                seen = scan(&own);
-                all.extend_from_slice(&own);
-            } else {
-                all.extend_from_slice(inner.properties);
-            }
-            close_properties(all);
-            if !inherited.is_empty() {
-                // Otherwise a small request could grow to gigabytes.
-                if inherited.len() * messages.len()
-                    > usize::try_from(self.config.max_message_size).unwrap_or(0)
-                {
-                    return Err(self.illegal());
-                }
-                inherit(all, inner.properties, &inherited);
-            }
-            if seen.is_multi_dispatch || topic.is_lite_parent {
-                let mut own = all.split_off(start);
-                seen = self.choose_light_queues(sent, &topic, &mut own)?;
-                all.append(&mut own);
-            }
-            all.extend_from_slice(&self.broker.node.added_message_properties());
-            if all.len() - start > MAX_PROPERTIES_BYTES {
-                return Err(self.illegal());
-            }
-            messages.push(DecodedBatchSendMessage {
-                flag: inner.flag,
-                body: inner.body,
-                properties: start..all.len(),
-                scanned: seen,
-            });
+        if topic.is_compacted {
+            check_key(&properties[scanned.keys.clone()])?;
+        } else if body.is_empty() {
+            return Err(illegal_batch("a message of the batch has no body"));
         }
-        if messages.is_empty() {
-            return Err(illegal("the batch is empty".to_owned()));
+
+        // A delay level takes precedence over a delivery time, as for a single message.
+        let is_delayed = if scanned.delay_level > 0 {
+            !has_waited(properties)
+        } else {
+            scanned.has_delivery_time && !matches!(self.timer_slot(properties), Ok(None))
+        };
+        if is_delayed {
+            return Err(illegal_batch("messages of a batch cannot be delayed"));
         }
-        let queue = queue_of(self.broker, &topic, queue_id).map_err(|e| self.map_put_error(&e))?;
-        let text = plain_text(all)?;
-        let mut puts: SmallVec<[PutMessage<'_>; 16]> = SmallVec::with_capacity(messages.len());
-        for inner in &messages {
-            let own = &text[inner.properties.clone()];
-            puts.push(PutMessage {
-                queue,
-                flag: inner.flag,
-                sys_flag: header.sys_flag,
-                born_timestamp: header.born_timestamp,
-                born_host: sent.principal().address(),
-                store_host: self.broker.node.store_host(),
-                reconsume_times: header.reconsume_times,
-                prepared_transaction_offset: 0,
-                body: inner.body,
-                properties: own.as_bytes(),
-                tags_code: TagsCode::Hash(tags_code(&own[inner.scanned.tags.clone()])),
-                unique_key: &own[inner.scanned.unique_key.clone()],
-                keys: &own[inner.scanned.keys.clone()],
-            });
+        Ok(scanned)
+    }
+
+    /// Returns the properties of a message of a batch with a unique key, and without the properties
+    /// that must not be stored.
+    #[inline]
+    fn rewrite_batch_properties(
+        &self,
+        original: &[u8],
+        scanned: &ScannedMessageProperties,
+    ) -> Result<Vec<u8>, RequestError> {
+        let mut properties = original.to_vec();
+        strip_broker_properties(&mut properties)?;
+
+        if scanned.is_transactional {
+            // This property would begin a transaction when a consumer sends the message again.
+            remove_property(&mut properties, property::TRAN_MSG);
         }
-        let no_wait = messages.iter().all(|m| m.scanned.skips_store_wait);
-        let appended = self.append(&puts)?;
-        drop(puts);
-        self.count(&topic, &appended);
-        Ok(self.stored(topic, queue_id, no_wait, appended, None))
+        if scanned.delay_level > 0 {
+            remove_property(&mut properties, "DELAY");
+            remove_properties(&mut properties, TIMER_PROPERTIES);
+        }
+        if scanned.unique_key.is_empty() {
+            self.push_unique_key(&mut properties);
+        }
+        Ok(properties)
     }
 
     fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, RequestError> {
@@ -630,6 +778,7 @@ impl<'a> MessageAppender<'a> {
         .map_err(|e| self.map_put_error(&e))
     }
 
+    /// Adds appended messages to the statistics of this topic.
     fn count(&self, topic: &Topic, appended: &AppendResult) {
         let bytes: u64 = appended.records.iter().map(|r| u64::from(r.size)).sum();
         let messages = appended.records.len() as u64;
@@ -637,17 +786,19 @@ impl<'a> MessageAppender<'a> {
         stats.put(topic.stats(stats), messages, bytes);
     }
 
+    /// Builds the result for an appended message, with the durability that its response waits for.
     fn stored(
         &self,
         topic: ResolvedTopic<'a>,
         queue_id: i32,
-        no_wait: bool,
+        skips_store_wait: bool,
         appended: AppendResult,
         handle: Option<TransactionOrRecallHandle>,
     ) -> AppendedMessage<'a> {
         let broker = self.broker;
         let end = appended.end_phy_offset;
-        let (level, code) = broker.send_ack_level(self.config, no_wait, handle.is_some(), end);
+        let (level, code) =
+            broker.send_ack_level(self.config, skips_store_wait, handle.is_some(), end);
         AppendedMessage {
             topic,
             was_topic_known_to_namesrv: false,
@@ -663,50 +814,55 @@ impl<'a> MessageAppender<'a> {
     /// The topic of the message. It is created if it does not exist and may be created.
     fn destination(
         &self,
-        sent: &Authorized<ProducerSendRequest<'_>>,
+        request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<ResolvedTopic<'a>, RequestError> {
-        let header = sent.header;
+        let header = request.header;
         let name = &*header.topic;
-        let no_sends = || {
+        let sends_forbidden = || {
             RequestError::new(
                 response_code::NO_PERMISSION,
                 format!("Sending message to topic[{name}] is forbidden."),
             )
         };
+
         if let Some(topic) = self.topics.get(name) {
             if !perm::is_writable(self.config.broker_permission) && topic.config.order {
                 return Err(self.forbidden());
             }
             if !topic.accepts_client_sends {
-                return Err(no_sends());
+                return Err(sends_forbidden());
             }
             return Ok(ResolvedTopic::Known(topic));
         }
+
         if let Some(topic) = self.broker.metadata.topics.light_queue(name) {
             if !topic.accepts_client_sends {
-                return Err(no_sends());
+                return Err(sends_forbidden());
             }
             return Ok(ResolvedTopic::Made(topic));
         }
+
+        // The topic does not exist: create it from the default topic if that is allowed.
         topic::validate_name(name)
             .map_err(|error| RequestError::system_error(error.to_string()))?;
         if !topic::may_be_sent_to(name) {
-            return Err(no_sends());
+            return Err(sends_forbidden());
         }
-        let request = AutoCreateTopicParams {
+        let params = AutoCreateTopicParams {
             topic: name,
             default_topic: &header.default_topic.to_cow(),
             default_queue_nums: header.default_topic_queue_nums,
             unit_mode: header.unit_mode,
         };
         let topics = &self.broker.metadata.topics;
-        let room = topics.check_room(self.config, [name]);
-        if room.is_ok() {
-            let made = topics.create_in_send(request, sent.principal().address());
-            if let Some(topic) = made.map_err(|e| self.map_put_error(&e))? {
+        let room_check = topics.check_room(self.config, [name]);
+        if room_check.is_ok() {
+            let created = topics.create_in_send(params, request.principal().address());
+            if let Some(topic) = created.map_err(|e| self.map_put_error(&e))? {
                 return Ok(ResolvedTopic::Made(topic));
             }
         }
+
         if let Some(group) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) {
             self.retry_group(group)?;
             let topic = topics
@@ -714,7 +870,8 @@ impl<'a> MessageAppender<'a> {
                 .map_err(|e| self.map_put_error(&e))?;
             return Ok(ResolvedTopic::Made(topic));
         }
-        room?;
+
+        room_check?;
         Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("topic[{name}] not exist, apply first please!"),
@@ -734,20 +891,22 @@ impl<'a> MessageAppender<'a> {
     /// The dead-letter topic, if the message was retried too often.
     fn dead_letter(
         &self,
-        sent: &Authorized<ProducerSendRequest<'_>>,
+        request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<Option<Arc<Topic>>, RequestError> {
-        let header = sent.header;
+        let header = request.header;
         let Some(group) = header.topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) else {
             return Ok(None);
         };
+
         let config = self.retry_group(group)?;
-        let most = header
-            .max_reconsume_times
-            .filter(|_| sent.uses_max_reconsume_times)
-            .unwrap_or(config.retry_max_times);
-        if header.reconsume_times <= most {
+        let max_retries = match header.max_reconsume_times {
+            Some(times) if request.uses_max_reconsume_times => times,
+            _ => config.retry_max_times,
+        };
+        if header.reconsume_times <= max_retries {
             return Ok(None);
         }
+
         let name = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
         let permission = perm::READ | perm::WRITE;
         let topics = &self.broker.metadata.topics;
@@ -776,28 +935,30 @@ impl<'a> MessageAppender<'a> {
         }
     }
 
-    /// Whether a message that is marked as part of a transaction is a half message. Clients before
-    /// 4.6.1 keep the mark on messages that they send to a retry topic. A committed message that is
-    /// sent on keeps it, too, and stock clients then set `sysFlag`. It begins a new transaction
-    /// only if `PGROUP` does not name the group of another producer.
+    /// Whether a message that is marked as part of a transaction is a half message.
+    ///
+    /// Clients before 4.6.1 keep the mark on messages that they send to a retry topic. A committed
+    /// message that a consumer sends again keeps it too, and stock clients then set `sysFlag`. Such
+    /// a message begins a new transaction only if `PGROUP` does not name another producer's group.
     #[cold]
     fn is_half_message(
         &self,
         header: &SendHeader<'_>,
-        seen: &ScannedMessageProperties,
+        scanned: &ScannedMessageProperties,
         properties: &[u8],
     ) -> Result<bool, RequestError> {
         let is_prepared = header.sys_flag & TRANSACTION_BITS == sys_flag::TRANSACTION_PREPARED;
         let begins_transaction = is_prepared
             && find_property(properties, property::PGROUP)
                 .is_none_or(|group| group == header.producer_group.to_cow().as_bytes());
-        if seen.is_transactional
-            && (header.reconsume_times > 0 || !begins_transaction && was_half_message(properties))
+        if scanned.is_transactional
+            && (header.reconsume_times > 0 || (!begins_transaction && was_half_message(properties)))
         {
             return Ok(false);
         }
+
         self.allows_transactions()?;
-        if !seen.is_transactional {
+        if !scanned.is_transactional {
             return Err(RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
                 format!(
@@ -809,6 +970,7 @@ impl<'a> MessageAppender<'a> {
         Ok(true)
     }
 
+    /// The error for a message whose body or properties are too large.
     fn illegal(&self) -> RequestError {
         let limit = self.config.max_message_size;
         RequestError::new(
@@ -842,11 +1004,11 @@ impl<'a> MessageAppender<'a> {
     }
 }
 
-/// Waits until a topic that a send has just created is logged and registered at the name servers, as
-/// upstream does. Returns the position in the log that the response must also wait for, or `None`
-/// if the message is stored but a crash could take its topic.
+/// Waits until a topic that a send has just created is logged and registered with the name servers,
+/// as upstream does. Returns the log position that the response must also wait for, or `None` if
+/// the message is stored but a crash could lose its topic.
 pub(crate) async fn wait_for_new_topic(broker: &Arc<BrokerState>, topic: &Topic) -> Option<u64> {
-    // The topic's record may be behind the message.
+    // The topic's record may come after the message in the log.
     let end = broker
         .publish_metadata(MetadataAckLevel::Appended)
         .await
@@ -872,12 +1034,17 @@ pub(crate) fn busy() -> RequestError {
 }
 
 #[cold]
+fn illegal_batch(remark: impl Into<String>) -> RequestError {
+    RequestError::new(response_code::MESSAGE_ILLEGAL, remark)
+}
+
+#[cold]
 fn invalid_delay() -> RequestError {
     let remark = "the property DELAY is not a number";
     RequestError::new(response_code::MESSAGE_ILLEGAL, remark)
 }
 
-/// In a compacted topic, a message without a key could not stay.
+/// Rejects a message without a key, which a compacted topic could not retain.
 #[cold]
 fn check_key(keys: &[u8]) -> Result<(), RequestError> {
     if keys.trim_ascii().is_empty() {

@@ -1,8 +1,8 @@
 //! Applies the quotas of users and topics to sends of both protocols. The accounts are in
 //! [`broker_core::quota`].
 //!
-//! Clients are slowed down here where possible, because remoting producers back off on no response
-//! code. The refusal is `SYSTEM_BUSY`, which is `TOO_MANY_REQUESTS` in gRPC.
+//! Clients are slowed down here where possible, because no response code makes remoting producers
+//! back off. The rejection is `SYSTEM_BUSY`, which is `TOO_MANY_REQUESTS` in gRPC.
 
 use std::time::Duration;
 
@@ -15,32 +15,35 @@ use super::put::ProducerSendRequest;
 use crate::authorization::{Authorized, Principal};
 use crate::request_error::{RequestError, busy};
 
-/// With this much waiting, further sends of a connection or gRPC client that would wait are refused.
+/// Once this many bytes of a connection or gRPC client wait for a quota, further sends that would
+/// have to wait are rejected.
 pub(crate) const MAX_THROTTLED_BYTES: usize = 4 << 20;
 
 /// How the caller slows down a send that is over a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SendThrottleMode {
-    /// It waits, and repeats the send as [`SendThrottleMode::Resumed`].
+    /// The caller waits, and then repeats the send as [`SendThrottleMode::Resumed`].
     Deferred {
-        /// How long the send has waited behind others.
+        /// How long the send has already been queued after other deferred sends.
         waited_ms: u16,
     },
-    /// The same for a send that cannot be refused, because nobody would learn of it.
+    /// Like [`SendThrottleMode::Deferred`], for a oneway send. It is never rejected, because the
+    /// producer would not learn of that.
     Oneway,
     /// The send has been charged and has waited.
     Resumed,
-    /// It delays the response. This is for replies, which are delivered before they are stored.
+    /// The caller delays the response. This is for replies, which are delivered before they are
+    /// stored.
     DelayedResponse,
-    /// Not at all: the message belongs to the same batch as one that was admitted.
+    /// The send is not slowed down, because it belongs to the same batch as an admitted message.
     RestOfBatch,
 }
 
-/// Why a message was not appended. `E` is the refusal in the caller's protocol.
+/// Why a message was not appended. `E` is the rejection in the caller's protocol.
 #[derive(Debug)]
 pub(crate) enum SendNotAppendedReason<E = RequestError> {
     Refused(E),
-    /// It is charged, and has to wait this long; see [`SendThrottleMode::Deferred`].
+    /// The send is charged, and has to wait this long; see [`SendThrottleMode::Deferred`].
     Deferred(Duration),
 }
 
@@ -50,8 +53,8 @@ impl<E: From<RequestError>> From<RequestError> for SendNotAppendedReason<E> {
     }
 }
 
-/// The refusal of a send that has no time or no memory left to wait for a quota. It counts for that
-/// quota, and as a failed send.
+/// The rejection of a send that has no time or memory left to wait for a quota. It is recorded in
+/// that quota's statistics, and as a failed send.
 #[cold]
 pub(crate) fn refuse_waiting_send(
     broker: &BrokerState,
@@ -68,28 +71,29 @@ pub(crate) fn refuse_waiting_send(
     refusal
 }
 
-/// Charges a send. Returns how long its response has to wait.
+/// Charges a send to its quotas. Returns how long its response has to be delayed.
 #[inline]
 pub(super) fn admit_send(
     broker: &BrokerState,
-    sent: &Authorized<ProducerSendRequest<'_>>,
+    request: &Authorized<ProducerSendRequest<'_>>,
     topic: &Topic,
 ) -> Result<Duration, SendNotAppendedReason> {
-    let quotas = topic.quotas(sent.principal().quota());
-    if quotas.is_empty() || sent.throttle_mode == SendThrottleMode::Resumed {
+    let quotas = topic.quotas(request.principal().quota());
+    if quotas.is_empty() || request.throttle_mode == SendThrottleMode::Resumed {
         return Ok(Duration::ZERO);
     }
-    if sent.throttle_mode != SendThrottleMode::Oneway {
-        let admitted = quotas.admit_connection(sent.quota_permits);
+    if request.throttle_mode != SendThrottleMode::Oneway {
+        let admitted = quotas.admit_connection(request.quota_permits);
         admitted.map_err(RequestError::from)?;
     }
-    let messages = if sent.is_batch {
-        batch_messages(sent.body).map_while(Result::ok).count()
+
+    let messages = if request.is_batch {
+        batch_messages(request.body).map_while(Result::ok).count()
     } else {
         1
     };
-    let bytes = sent.body.len() + sent.header.properties.raw().len();
-    let max_delay = match sent.throttle_mode {
+    let bytes = request.body.len() + request.header.properties.raw().len();
+    let max_delay = match request.throttle_mode {
         SendThrottleMode::Oneway | SendThrottleMode::RestOfBatch => Duration::MAX,
         SendThrottleMode::Deferred { waited_ms } => {
             MAX_DELAY.saturating_sub(Duration::from_millis(waited_ms.into()))
@@ -97,9 +101,11 @@ pub(super) fn admit_send(
         _ => MAX_DELAY,
     };
     let now = || broker.node.clock.monotonic();
-    let delay = quotas.admit_send((messages as u64, bytes as u64), max_delay, now);
-    let delay = delay.map_err(RequestError::from)?;
-    match sent.throttle_mode {
+    let delay = quotas
+        .admit_send((messages as u64, bytes as u64), max_delay, now)
+        .map_err(RequestError::from)?;
+
+    match request.throttle_mode {
         SendThrottleMode::Deferred { .. } | SendThrottleMode::Oneway if !delay.is_zero() => {
             Err(SendNotAppendedReason::Deferred(delay))
         }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
-use broker_core::metadata::topic::perm;
+use broker_core::metadata::topic::{Topic, perm};
 use broker_core::state::DurabilityWaitError;
+use config::broker::BrokerConfig;
 use protocol::header::{RecallMessageRequestHeader, RecallMessageResponseHeader};
 use protocol::message::push_property;
 use protocol::{RemotingCommand, request_code, response_code};
@@ -23,10 +24,10 @@ const RECALL_TAG: &str = "_RECALL_TAG_";
 
 pub(crate) struct RecallRequest {
     pub(crate) topic: String,
-    /// From the response to the send.
+    /// The recall handle from the send response.
     pub(crate) handle: String,
     pub(crate) producer_group: String,
-    /// It comes from another broker, and goes no further.
+    /// Whether the request comes from another broker, in which case it is not forwarded again.
     pub(crate) is_forwarded: bool,
 }
 
@@ -50,19 +51,20 @@ impl From<&RecallRequest> for RecallMessageRequestHeader {
     }
 }
 
-/// Returns the id of the recalled message. gRPC clients send the request to any broker, which
-/// forwards it to the one that has the message.
+/// Recalls a message and returns its id. gRPC clients send the request to any broker, which
+/// forwards it to the broker that has the message.
 pub(crate) async fn recall(
     broker: &Arc<BrokerState>,
     request: Authorized<RecallRequest>,
 ) -> Result<String, RequestError> {
-    let Some(address) = owner(broker, &request).await else {
+    let Some(address) = owning_master(broker, &request).await else {
         return run_blocking(broker, move |broker| recall_here(broker, &request)).await;
     };
+
     let header = RecallMessageRequestHeader::from(&*request);
     let command = RemotingCommand::request(request_code::RECALL_MESSAGE).with_header(&header);
-    let response = forward(broker, &address, request.principal(), &command).await;
-    let response = response.map_err(|error| {
+    let result = forward(broker, &address, request.principal(), &command).await;
+    let response = result.map_err(|error| {
         RequestError::system_error(format!("recall failed, {address} does not answer: {error}"))
     })?;
     let recalled: RecallMessageResponseHeader = RequestError::check(response)?.header()?;
@@ -70,7 +72,7 @@ pub(crate) async fn recall(
 }
 
 /// The address of the master that has the message, if it is another one.
-async fn owner(broker: &BrokerState, request: &RecallRequest) -> Option<String> {
+async fn owning_master(broker: &BrokerState, request: &RecallRequest) -> Option<String> {
     let handle = RecallHandle::decode(&request.handle)?;
     if handle.broker_name == broker.node.name() || request.is_forwarded {
         return None;
@@ -78,102 +80,128 @@ async fn owner(broker: &BrokerState, request: &RecallRequest) -> Option<String> 
     master_of(broker, &handle.topic, &handle.broker_name).await
 }
 
+/// Recalls a message that this broker has stored. Blocks until the recall is durable.
 fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<String, RequestError> {
-    let refuse =
-        |code, remark: &str| Err(RequestError::new(code, format!("recall failed, {remark}")));
     let config = broker.node.config();
     if !config.recall_message_enable {
-        return refuse(
-            response_code::NO_PERMISSION,
-            "operation is forbidden (recallMessageEnable=false)",
-        );
+        let reason = "operation is forbidden (recallMessageEnable=false)";
+        return Err(recall_failed(response_code::NO_PERMISSION, reason));
     }
     if !broker.node.is_master() {
         let code = response_code::SLAVE_NOT_AVAILABLE;
-        return refuse(code, "broker service not available");
+        return Err(recall_failed(code, "broker service not available"));
     }
-    let now = broker.node.clock.now_ms();
-    if now < config.start_accept_send_request_time_stamp
+
+    let now_ms = broker.node.clock.now_ms();
+    if now_ms < config.start_accept_send_request_time_stamp
         || !perm::is_writable(config.broker_permission)
         || broker.accepts_sends().is_err()
     {
         let code = response_code::SERVICE_NOT_AVAILABLE;
-        return refuse(code, "broker service not available");
+        return Err(recall_failed(code, "broker service not available"));
     }
-    let topic = &*request.topic;
-    let topics = &broker.metadata.topics;
-    let Some(known) = topics.get(topic) else {
-        let code = response_code::TOPIC_NOT_EXIST;
-        return refuse(code, &format!("the topic[{topic}] not exist"));
+
+    let Some(topic) = broker.metadata.topics.get(&request.topic) else {
+        let reason = format!("the topic[{}] not exist", request.topic);
+        return Err(recall_failed(response_code::TOPIC_NOT_EXIST, &reason));
     };
-    let illegal = |remark| refuse(response_code::ILLEGAL_OPERATION, remark);
+    let handle = validate_handle(broker, &config, request, &topic, now_ms)?;
+    if !broker.timers.settings().enabled {
+        return Err(recall_failed(
+            response_code::SYSTEM_ERROR,
+            "timerWheelEnable is false",
+        ));
+    }
+
+    // The recall record has the delivery time of the message, so both are in the same timer slot,
+    // and the message is not delivered.
+    let properties = recall_properties(request, &handle);
+    let epoch = broker.pending_send_acks.epoch();
+    let stored = put_message(
+        broker,
+        &BrokerProducedMessage {
+            topic: &topic,
+            queue_id: 0,
+            flag: 0,
+            sys_flag: 0,
+            born_timestamp: now_ms,
+            born_host: broker.node.store_host(),
+            reconsume_times: 0,
+            prepared_transaction_offset: 0,
+            body: b"0",
+            properties: &String::from_utf8_lossy(&properties),
+            delay_level: 0,
+        },
+    );
+
+    let outcome = stored
+        .map_err(DurabilityWaitError::from)
+        .and_then(|stored| broker.wait_durable(stored.end_phy_offset, epoch));
+    match outcome {
+        Ok(response_code::SUCCESS) => Ok(handle.unique_key),
+        Ok(code) => Err(recall_failed(code, "it is stored, but no slave has it")),
+        Err(error) => Err(recall_failed(
+            response_code::SYSTEM_ERROR,
+            &format!("execute error: {error}"),
+        )),
+    }
+}
+
+/// Decodes the request's handle, and checks that it names a message of this topic and this broker
+/// that is not due yet.
+fn validate_handle(
+    broker: &Arc<BrokerState>,
+    config: &BrokerConfig,
+    request: &RecallRequest,
+    topic: &Topic,
+    now_ms: i64,
+) -> Result<RecallHandle, RequestError> {
     let Some(handle) = RecallHandle::decode(&request.handle) else {
         return Err(RequestError::new(
             response_code::ILLEGAL_OPERATION,
             "recall handle is invalid",
         ));
     };
-    let group = &*request.producer_group;
-    if group.contains(char::is_control) {
-        return illegal("producer group invalid");
+
+    let illegal = |reason: &str| recall_failed(response_code::ILLEGAL_OPERATION, reason);
+    if request.producer_group.contains(char::is_control) {
+        return Err(illegal("producer group invalid"));
     }
-    if handle.topic != topic || !known.accepts_client_sends {
-        return illegal("topic not match");
+    if handle.topic != request.topic || !topic.accepts_client_sends {
+        return Err(illegal("topic not match"));
     }
     if handle.broker_name != broker.node.name() {
-        return illegal("broker service not available");
+        return Err(illegal("broker service not available"));
     }
-    let rules = TimerDeliveryTimeLimits::new(broker, &config);
-    if !(1..rules.max_delay_ms).contains(&(handle.delivery_timestamp_ms - now)) {
-        return illegal("timestamp invalid");
+
+    let limits = TimerDeliveryTimeLimits::new(broker, config);
+    let remaining_ms = handle.delivery_timestamp_ms - now_ms;
+    if !(1..limits.max_delay_ms).contains(&remaining_ms) {
+        return Err(illegal("timestamp invalid"));
     }
-    if !broker.timers.settings().enabled {
-        return refuse(response_code::SYSTEM_ERROR, "timerWheelEnable is false");
-    }
+    Ok(handle)
+}
+
+/// The encoded properties of the record that recalls the message with this handle.
+fn recall_properties(request: &RecallRequest, handle: &RecallHandle) -> Vec<u8> {
+    let deleted_key = format!("{}+{}", request.topic, handle.unique_key);
+    let delivery_time = handle.delivery_timestamp_ms.to_string();
+
     let mut properties = Vec::new();
     for (name, value) in [
         ("TAGS", RECALL_TAG),
-        (TIMER_DEL_UNIQKEY, &format!("{topic}+{}", handle.unique_key)),
-        ("UNIQ_KEY", &handle.unique_key),
-        (
-            "TIMER_DELIVER_MS",
-            &handle.delivery_timestamp_ms.to_string(),
-        ),
-        ("PGROUP", group),
+        (TIMER_DEL_UNIQKEY, deleted_key.as_str()),
+        ("UNIQ_KEY", handle.unique_key.as_str()),
+        ("TIMER_DELIVER_MS", delivery_time.as_str()),
+        ("PGROUP", request.producer_group.as_str()),
     ] {
         if !value.is_empty() {
             push_property(&mut properties, name, value.as_bytes());
         }
     }
-    let properties = String::from_utf8_lossy(&properties);
-    // The new record has the time of the message, so both are in the same slot, and the message is
-    // not delivered.
-    let epoch = broker.pending_send_acks.epoch();
-    let stored = put_message(
-        broker,
-        &BrokerProducedMessage {
-            topic: &known,
-            queue_id: 0,
-            flag: 0,
-            sys_flag: 0,
-            born_timestamp: now,
-            born_host: broker.node.store_host(),
-            reconsume_times: 0,
-            prepared_transaction_offset: 0,
-            body: b"0",
-            properties: &properties,
-            delay_level: 0,
-        },
-    );
-    let safe = stored
-        .map_err(DurabilityWaitError::from)
-        .and_then(|stored| broker.wait_durable(stored.end_phy_offset, epoch));
-    match safe {
-        Ok(response_code::SUCCESS) => Ok(handle.unique_key),
-        Ok(code) => refuse(code, "it is stored, but no slave has it"),
-        Err(error) => refuse(
-            response_code::SYSTEM_ERROR,
-            &format!("execute error: {error}"),
-        ),
-    }
+    properties
+}
+
+fn recall_failed(code: i32, reason: &str) -> RequestError {
+    RequestError::new(code, format!("recall failed, {reason}"))
 }

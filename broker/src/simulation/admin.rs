@@ -72,8 +72,8 @@ impl History {
         }
     }
 
-    /// Sends a request that must take effect, whatever the state of disk and slave. It appends
-    /// nothing if it repeats an earlier one.
+    /// Sends an admin request that must take effect, whatever the state of the disk and the slave.
+    /// A request that repeats an earlier one appends nothing to the log.
     fn administer(&mut self, request: RemotingCommand, event: Event) {
         let begin = self.log_end();
         if !self.submit(request, [event.clone()], ignore_response()) {
@@ -81,8 +81,8 @@ impl History {
         }
     }
 
-    /// The same for a request that ends leases. A master that has not read them yet must not serve
-    /// it.
+    /// Like [`Self::administer`], for a request that ends leases. Also checks that a master rejects
+    /// the request until it has loaded the leases.
     fn administer_leases(&mut self, request: RemotingCommand, event: Event) {
         if !self.master().state.pop_leases.is_loaded() {
             let response = self.call(request.clone());
@@ -114,7 +114,8 @@ impl History {
         self.administer_leases(delete_group_request(group), Event::GroupDeleted(group));
     }
 
-    /// A deletion has several records. If only some of them are left, its request is repeated.
+    /// Repeats the request of a deletion. A deletion appends several records, and a fault may have
+    /// left only some of them.
     pub(super) fn repeat_deletion(&mut self, event: &Event) {
         match *event {
             Event::TopicDeleted(topic) => self.delete_topic(topic),

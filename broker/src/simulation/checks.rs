@@ -15,7 +15,7 @@ use super::process::{BackgroundStep, SEGMENT_BYTES};
 use super::producers::{LONG_DELAY_MS, number_of};
 use crate::transaction::transaction_check;
 
-/// Whatever is not done after this many rounds of all background work never will be.
+/// Work that is unfinished after this many rounds of all background steps is considered stuck.
 const MAX_ROUNDS: u32 = 30;
 /// One history in this many ends with a backlog, to check that all queues are served.
 const HISTORIES_PER_BACKLOG: u32 = 16;
@@ -82,7 +82,8 @@ impl History {
         }
     }
 
-    /// A transaction is given up only after its last check, or after `fileReservedTime`.
+    /// Checks that a transaction is abandoned only after its last check, or after
+    /// `fileReservedTime`.
     fn check_abandonment(&self, half: &MessageRecordView<'_>) {
         let config = self.master().state.node.config();
         let checks = half.property("TRANSACTION_CHECK_TIMES").unwrap_or(b"0");
@@ -94,7 +95,7 @@ impl History {
         );
     }
 
-    /// Checks that each queue has its numbering and all messages that have not expired.
+    /// Checks that each queue has the expected offsets and all messages that have not expired.
     pub(super) fn check_queues(&self, store: &MessageStore) {
         let state = &self.model.state;
         let min = store.min_phy_offset();
@@ -161,7 +162,7 @@ impl History {
         }
     }
 
-    /// Checks a master that has started. Its offsets count from now on.
+    /// Checks a master that has just started, and adopts its consumer offsets into the model.
     pub(super) fn check_recovered_state(&mut self) {
         self.check_state(&self.master().state);
         self.record(self.log_end(), Event::Restarted);
@@ -180,8 +181,8 @@ impl History {
         self.check_state(&self.slave.as_ref().unwrap().state);
     }
 
-    /// Ends all faults. Then everything must be delivered, files must go, and the brokers must come
-    /// to rest with equal logs.
+    /// Ends all faults and the history. Checks that all messages are delivered, that expired files
+    /// are deleted, and that the brokers become idle with equal logs.
     pub(super) fn finish(&mut self) {
         self.announce("end the faults");
         self.master_volume.set_used_percent(0);
@@ -191,7 +192,7 @@ impl History {
         self.create_missing();
         self.finish_expiry();
 
-        // Half of the histories meet retention with open transactions and leases.
+        // In half of the histories, retention runs while transactions and leases are still open.
         if self.rng.bool() {
             self.drain(self.now_ms());
             self.check_old_decisions();
@@ -206,7 +207,8 @@ impl History {
         }
     }
 
-    /// A decision also counts for a master that starts behind its op message.
+    /// Checks that a transaction stays decided on a master that restarts with its op queue offset
+    /// past the decision's op message.
     fn check_old_decisions(&mut self) {
         if self.producers.decided.is_empty() {
             return;
@@ -219,7 +221,7 @@ impl History {
         self.repeat_decisions();
     }
 
-    /// Lets time pass, more in each round, and all threads work.
+    /// Advances the time, by more in each round, and runs the steps of all background threads.
     fn round(&mut self, number: u32) {
         self.environment.time.advance(6_000 << number.min(7));
         self.announce("a round");
@@ -235,7 +237,7 @@ impl History {
         }
     }
 
-    /// Lets the slave copy and apply everything.
+    /// Lets the slave copy and apply the master's whole log.
     pub(super) fn catch_up(&mut self) {
         while self.environment.mode.has_slave && !self.is_slave_caught_up() {
             self.reconnect();
@@ -245,7 +247,8 @@ impl History {
         while self.step_slave(BackgroundStep::Timers) {}
     }
 
-    /// Runs rounds with consumers that never fail, until they have everything that is due by then.
+    /// Runs rounds with consumers that never fail, until they have received every message that is
+    /// due by `due_until`.
     pub(super) fn drain(&mut self, due_until: i64) {
         for round in 0..MAX_ROUNDS {
             self.round(round);
@@ -301,7 +304,7 @@ impl History {
         })
     }
 
-    /// Nothing keeps an expired file for long, whether or not the disk is full.
+    /// Checks that no service retains an expired file for long, whether or not the disk is full.
     fn check_retention(&mut self) {
         let end = self.log_end() - self.log_end() % SEGMENT_BYTES;
         let percent = self.choose(&[0, 93]);
@@ -342,7 +345,8 @@ impl History {
         }
     }
 
-    /// Nothing comes again, nothing stays in memory, and an idle broker appends nothing.
+    /// Checks the idle state: no message is redelivered, no state is left in memory, and the broker
+    /// appends nothing.
     fn check_rest(&mut self) {
         let mut quiet_rounds = 0;
         for round in 0.. {
@@ -424,7 +428,7 @@ fn value_of(broker: &BrokerState, setting: Setting) -> Option<String> {
     })
 }
 
-/// Which services keep the oldest file of the log.
+/// Describes which services retain the oldest file of the log.
 fn keepers(broker: &BrokerState) -> String {
     let min = broker.store.min_phy_offset();
     let file = min..min + SEGMENT_BYTES;
@@ -444,7 +448,7 @@ fn keepers(broker: &BrokerState) -> String {
     )
 }
 
-/// Each group that pops, with each topic.
+/// Returns every pair of a pop consumer group and a topic.
 pub(super) fn popping_groups() -> impl Iterator<Item = (Name, Name)> {
     let groups = [POP_GROUP, ORDERED_GROUP].into_iter();
     groups.flat_map(|group| TOPICS.map(|topic| (group, topic)))

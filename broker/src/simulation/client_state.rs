@@ -6,13 +6,13 @@ use broker_core::pop::handle::ReceiptHandle;
 
 use super::model::{Decision, MessageNumber, Name};
 
-/// What the producers remember.
+/// The state that the producers keep between their operations.
 #[derive(Default)]
 pub(super) struct Producers {
     pub(super) sent: MessageNumber,
     /// The topic and the outcome of each local transaction.
     pub(super) transactions: BTreeMap<MessageNumber, (Name, Decision)>,
-    /// Half messages that their producers have not ended yet.
+    /// Half messages that their producers have not committed or rolled back yet.
     pub(super) prepared: Vec<PreparedMessage>,
     /// Half messages and their copies for which a decision was sent.
     pub(super) decided: Vec<PreparedMessage>,

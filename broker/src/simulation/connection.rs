@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::processor::{RemotingConnectionState, RequestDispatcher};
 
-/// Real time after which a response counts as never coming.
+/// The real time after which a missing response is treated as a deadlock.
 const DEADLOCK_TIMEOUT: Duration = Duration::from_mins(10);
 
 pub(super) type ResponseFuture =
@@ -33,7 +33,7 @@ struct ConnectionEnds {
     headers: RemotingHeaderCache,
     next_opaque: i32,
     responses: HashMap<i32, RemotingCommand>,
-    /// Requests of the broker.
+    /// Requests that the broker has sent to the client.
     inbox: Vec<RemotingCommand>,
 }
 
@@ -53,7 +53,7 @@ impl SimulatedConnection {
         })))
     }
 
-    /// The request is served when the result is first polled.
+    /// Returns the future of the response. The request is served when this future is first polled.
     pub(super) fn request(&self, request: RemotingCommand) -> ResponseFuture {
         let ends = Arc::clone(&self.0);
         Box::pin(async move {
@@ -71,7 +71,7 @@ impl SimulatedConnection {
         })
     }
 
-    /// The client has gone, but the dispatcher has not been told yet.
+    /// Closes the connection as a departing client does, without notifying the dispatcher yet.
     pub(super) fn close(&self) {
         self.0.lock().connection.close();
     }
@@ -85,7 +85,7 @@ impl SimulatedConnection {
 }
 
 impl ConnectionEnds {
-    /// Returns the opaque of the request.
+    /// Dispatches the request and returns its `opaque` id.
     fn serve(&mut self, mut request: RemotingCommand) -> i32 {
         self.next_opaque += 1;
         request.opaque = self.next_opaque;

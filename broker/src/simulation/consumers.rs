@@ -33,7 +33,8 @@ fn offset_request(code: i32, (topic, queue_id): QueueKey) -> RemotingCommand {
         .with_ext("queueId", queue_id.to_string())
 }
 
-/// Messages of a retry topic have their handle. A client makes the others from the header.
+/// Returns the receipt handle of a popped message. Messages of a retry topic carry their handle;
+/// for other messages, a client builds it from the response header.
 fn receipt_handle(header: &PopMessageResponseHeader, record: &MessageRecordView) -> ReceiptHandle {
     if let Some(handle) = record.property(property::POP_CK) {
         return std::str::from_utf8(handle).unwrap().parse().unwrap();
@@ -95,8 +96,8 @@ impl History {
         }
     }
 
-    /// A consumer starts at the committed offset, handles some messages and commits. If it
-    /// `may_fail`, it sends some of them back.
+    /// Acts as a consumer that starts at the committed offset, handles some messages and commits.
+    /// If `may_fail` is set, it sends some of the messages back for a retry.
     pub(super) fn pull_from(&mut self, queue: QueueKey, count: i32, may_fail: bool) {
         let query = offset_request(request_code::QUERY_CONSUMER_OFFSET, queue);
         let response = self.call(query.with_ext("setZeroIfNotFound", "false"));
@@ -225,7 +226,8 @@ impl History {
         popped
     }
 
-    /// The earlier messages of an ordered queue must be done, or in the same response.
+    /// Checks that all earlier messages of an ordered queue are consumed, or are in the same
+    /// response.
     pub(super) fn check_order(
         &self,
         group: Name,
@@ -244,7 +246,7 @@ impl History {
         }
     }
 
-    /// Pops and acknowledgements would wait for this step.
+    /// Lets the master load its leases, for which pops and acknowledgements would otherwise wait.
     pub(super) fn load_leases(&mut self) {
         if !self.master().state.pop_leases.is_loaded() {
             self.step_master(BackgroundStep::Leases);
@@ -282,7 +284,7 @@ impl History {
         assert!(is_logged, "acknowledgements are ignored");
     }
 
-    /// After the end of its lease, an acknowledgement may have no effect.
+    /// Acknowledges one message. If its lease has expired, the acknowledgement may have no effect.
     pub(super) fn acknowledge_message(&mut self, message: &PoppedMessage) {
         self.load_leases();
         let PoppedMessage { group, handle, .. } = message;
@@ -340,7 +342,7 @@ fn a_pop_whose_consumer_has_gone_passes_its_wake_up_on() {
 
     let mut history = History::new(0);
     history.install();
-    // After this one, a pop has nothing to do on other threads.
+    // Warm up with a first pop, so that later pops need no work on other threads.
     assert!(history.pop_from(POP_GROUP, TOPICS[0], 1).is_empty());
     let header = PopMessageRequestHeader {
         consumer_group: POP_GROUP.to_owned(),

@@ -1,7 +1,7 @@
-//! Faults, and the starts that follow them.
+//! Faults, and the restarts that follow them.
 //!
-//! The master starts again within the operation that has ended it. All other faults last until a
-//! later operation ends them, so they overlap.
+//! The master restarts within the operation that has stopped it. All other faults last until a
+//! later operation ends them, so they can overlap.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::process::{BackgroundStep, SimulatedBroker};
 use super::producers::{PRODUCER_GROUP, number_of};
 use crate::replication::ha::metadata_sync;
 
-/// What a fault of the master may take from the end of the log.
+/// How much of the end of the log a master fault is allowed to lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AllowedLoss {
     Nothing,
@@ -30,7 +30,8 @@ enum AllowedLoss {
     Anything,
 }
 
-/// Takes all messages that an acting slave sends: topic, number, and whether it is a half message.
+/// The master of another group. It records each message that an acting slave sends to it: topic,
+/// number, and whether it is a half message.
 #[derive(Default)]
 struct OtherMaster(Mutex<Vec<(Name, MessageNumber, bool)>>);
 
@@ -56,9 +57,9 @@ impl History {
         self.transfer(u64::MAX);
     }
 
-    /// Returns where the log ended.
+    /// Ends the master's process, and returns the end position of its log.
     fn end_master(&mut self) -> u64 {
-        // A record for which no response waits is written by a thread of the store.
+        // A store thread would write the records for which no response waits, so do that here.
         self.store().drive();
         let end = self.log_end();
         self.pending.clear();
@@ -84,11 +85,12 @@ impl History {
         }
     }
 
-    /// Lets the master recover its log and serve. Returns the end of the log, as the range that it
-    /// has copied from its slave.
+    /// Lets the master recover its log and serve. Returns the range of the log that it has copied
+    /// from its slave; this range ends where the log ends.
     fn recover_master(&mut self, asks_slave: bool) -> Range<u64> {
         if let Some(slave) = self.slave.as_mut().filter(|_| asks_slave) {
-            // A start takes longer than the interval of this step.
+            // A real start takes longer than the interval of this step, so the slave has run it by
+            // now.
             slave.step(BackgroundStep::StateLog);
         }
         let environment = &self.environment;
@@ -115,7 +117,8 @@ impl History {
         copied
     }
 
-    /// Starts the master and checks what it has. Its log ended at `former_end`.
+    /// Starts the master and checks its recovered state. `former_end` is where its log ended
+    /// before.
     fn start_master(&mut self, former_end: u64, allowed: AllowedLoss, asks_slave: bool) {
         self.environment.time.advance(self.rng.i64(1..3_000));
         let copied = self.recover_master(asks_slave);
@@ -168,7 +171,7 @@ impl History {
         }
     }
 
-    /// The log has lost everything behind this position.
+    /// Makes the model and the clients forget everything after `end`, because the log has lost it.
     fn forget_after(&mut self, end: u64) {
         let lost = self.model.truncate(end);
         // Positions and offsets will be used again, so handles could name other messages.
@@ -225,8 +228,8 @@ impl History {
         (mode.has_slave && self.slave_lacks_until.is_none()).then_some(allowed)
     }
 
-    /// Otherwise a power cut could leave a log without a snapshot, whose state comes from the JSON
-    /// files. The model does not know these.
+    /// Flushes the log that the master has copied. Otherwise a power cut could leave a log without
+    /// a snapshot. The state would then come from the JSON files, which the model does not track.
     fn sync_copied_log(&mut self) {
         self.step_master(BackgroundStep::Store(StoreBackgroundTaskKind::Flush));
     }
@@ -241,7 +244,7 @@ impl History {
         }
     }
 
-    /// A person swaps the roles. The former master starts later, as the slave.
+    /// Swaps the roles, as an administrator would. The former master starts later, as the slave.
     pub(super) fn promote_slave(&mut self) {
         if let Some(allowed) = self.allowed_loss_of_volume() {
             let end = self.end_master();
@@ -264,8 +267,8 @@ impl History {
         }
     }
 
-    /// The master is killed, and a slave that has all of its log sends what falls due to another
-    /// group. The master must not deliver that again.
+    /// Kills the master, and lets a fully caught-up slave send due messages to another group. After
+    /// its restart, the master must not deliver these messages again.
     pub(super) fn let_slave_act(&mut self) {
         if !self.environment.link.is_flowing() {
             return;
@@ -295,7 +298,7 @@ impl History {
         }
 
         slave.services.master_only.stop();
-        // That has woken the timers.
+        // The previous step has woken the timer service.
         slave.step(BackgroundStep::Timers);
         let now = self.environment.time.latest_ms();
         if self.one_in(3) {
@@ -303,7 +306,7 @@ impl History {
         }
         self.start_master(end, AllowedLoss::Nothing, true);
 
-        // Until these steps have logged it, another fault would repeat the slave's deliveries.
+        // Log the slave's deliveries now. Before these steps, another fault would cause duplicates.
         for step in [
             BackgroundStep::Timers,
             BackgroundStep::Transactions,
@@ -328,8 +331,8 @@ impl History {
         self.catch_up();
     }
 
-    /// A consumer commits to a slave that is cut off, and misses a reset or a deletion. The commit
-    /// must not reach the master, whether or not that restarts first.
+    /// Lets a consumer commit an offset to a partitioned slave that has missed a reset or a
+    /// deletion. This stale commit must not reach the master, even if the master restarts first.
     pub(super) fn commit_to_stale_slave(&mut self) {
         if !self.environment.link.is_flowing() {
             return;
@@ -383,7 +386,8 @@ impl History {
         self.slave_lacks_until = Some(self.log_end());
     }
 
-    /// The connection closes, or nothing gets through, as if the slave were frozen.
+    /// Partitions master and slave: the connection either closes, or stalls as if the slave were
+    /// frozen.
     pub(super) fn partition(&mut self) {
         if self.rng.bool() {
             self.environment.link.close();
@@ -416,7 +420,8 @@ impl History {
             );
         }
 
-        // What the slave has cut off may be the copies for which it has deleted a file.
+        // The truncated part of the slave's log may have held the copies of messages whose original
+        // file the slave has already deleted.
         let min = slave.state.store.min_phy_offset();
         let lacks_files = after < before && min > self.store().min_phy_offset();
         if aligned.is_err() || lacks_files {
@@ -438,7 +443,8 @@ impl History {
         self.end_step(self.log_end());
     }
 
-    /// At 87 % files are deleted before their time, and at 93 % producers are refused, too.
+    /// Changes the disk usage. At 87 % files are deleted before they expire, and at 93 % sends are
+    /// rejected, too.
     pub(super) fn fill_disk(&mut self) {
         let percent = self.choose(&[87, 93, 93]);
         let on_master = self.slave.is_none() || !self.one_in(3);
@@ -473,7 +479,8 @@ impl History {
         self.clean(on_master);
     }
 
-    /// The compaction thread answers the first round of retention, and asks for a second one.
+    /// Runs retention. This takes two rounds: the compaction thread responds to the first one, and
+    /// then requests the second.
     fn clean(&mut self, on_master: bool) {
         for step in [
             BackgroundStep::Store(StoreBackgroundTaskKind::Flush),

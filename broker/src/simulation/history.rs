@@ -1,4 +1,4 @@
-//! One history: a seed draws the mode, the mix of operations, and then the operations.
+//! One history: a seed determines the mode, the mix of operations, and their sequence.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,8 +25,8 @@ const OPERATIONS_PER_HISTORY: usize = 120;
 /// Name, weight and function of an operation.
 type Operation = (&'static str, u32, fn(&mut History));
 
-/// Each history leaves some of these out and prefers others, which reaches states that an even mix
-/// would not.
+/// The operations from which a history draws. Each history omits some of them and prefers others,
+/// which reaches states that an even mix would not.
 const OPERATIONS: &[Operation] = &[
     ("send", 16, History::send_plain),
     ("send a batch", 4, History::send_batch),
@@ -65,7 +65,7 @@ const OPERATIONS: &[Operation] = &[
 
 /// One history in this many has lite topics.
 const HISTORIES_PER_LITE: u64 = 5;
-/// Such a history adds these, and leaves none of them out.
+/// The additional operations of a history with lite topics. None of them is ever omitted.
 const LITE_OPERATIONS: &[Operation] = &[
     ("send to a lite topic", 40, History::send_lite),
     ("subscribe", 24, History::subscribe),
@@ -85,7 +85,7 @@ const LITE_OPERATIONS: &[Operation] = &[
     ("interrupt an expiry", 2, History::interrupt_expiry),
 ];
 
-/// Every history has these.
+/// The background operations, which every history includes.
 const BACKGROUND: &[Operation] = &[
     ("work", 70, History::background_work),
     ("wait", 16, History::let_time_pass),
@@ -98,7 +98,7 @@ pub(super) type ResponseHandler = Box<dyn FnOnce(&mut History, &RemotingCommand)
 /// A request whose response waits for the log.
 pub(super) struct PendingRequest {
     response: ResponseFuture,
-    /// What a successful response promises to keep.
+    /// The log position up to which a successful response guarantees that records are kept.
     promised_end: u64,
     on_success: ResponseHandler,
 }
@@ -119,10 +119,11 @@ pub(super) struct History {
     pub(super) slave_volume: Volume,
     /// The slave cannot replace the master before its log has reached this position.
     pub(super) slave_lacks_until: Option<u64>,
-    /// The history whose end the master has lost, until the slave has cut it off, too.
+    /// The events of the log tail that the master has lost, kept until the slave has truncated that
+    /// tail, too.
     pub(super) slave_fork: Option<Fork>,
     pub(super) backup: Volume,
-    /// End of the backup's log, if that is a beginning of the master's.
+    /// The end of the backup's log, if that log is a prefix of the master's.
     pub(super) backup_end: Option<u64>,
     pub(super) environment: Environment,
     _directory: TempDir,
@@ -149,7 +150,7 @@ impl History {
         };
         let mut runtime = tokio::runtime::Builder::new_current_thread();
 
-        // Config files are synced, which a file system in memory does at no cost.
+        // Prefer an in-memory file system, where syncing the config files costs nothing.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
         let directory = directory.unwrap();
         let volume = |name| Volume::new(directory.path().join(name));
@@ -220,7 +221,7 @@ impl History {
         values[self.rng.usize(..values.len())]
     }
 
-    /// True once in this many calls.
+    /// Returns true once in `calls` calls, on average.
     pub(super) fn one_in(&mut self, calls: u32) -> bool {
         self.rng.u32(..calls) == 0
     }
@@ -252,14 +253,15 @@ impl History {
         self.store().appended_offset()
     }
 
-    /// Tells the model what has happened since the log ended at `begin`.
+    /// Records in the model an event of the step that began when the log ended at `begin`.
     pub(super) fn record(&mut self, begin: u64, event: Event) {
         let step = begin..self.log_end();
         self.note(format_args!("{event:?} in {step:?}"));
         self.model.record(event, step);
     }
 
-    /// Must follow each step on the master. `begin` is where the log ended before it.
+    /// Finishes a step on the master; must be called after each one. `begin` is where the log ended
+    /// before the step.
     pub(super) fn end_step(&mut self, begin: u64) {
         assert_eq!(self.store().poisoned(), None);
         self.model.expired_below = self.model.expired_below.max(self.store().min_phy_offset());
@@ -281,14 +283,14 @@ impl History {
         }
     }
 
-    /// Sends a request that promises nothing, and waits for the response.
+    /// Sends a request whose response gives no durability guarantee, and waits for the response.
     pub(super) fn call(&self, request: RemotingCommand) -> RemotingCommand {
         let response = self.master().connection.request(request);
         self.environment.complete(response).unwrap()
     }
 
-    /// Sends a request whose response may wait for later steps. If the log has grown, the request
-    /// has caused these events. Returns whether it has.
+    /// Sends a request whose response may wait for later steps. If the request has appended to the
+    /// log, records the given events and returns true.
     pub(super) fn submit(
         &mut self,
         request: RemotingCommand,
@@ -308,7 +310,8 @@ impl History {
             self.record(begin, event);
         }
 
-        // Some requests succeed on a synchronous master whose slave is away.
+        // Some requests succeed on a synchronous master whose slave is disconnected. Their
+        // responses guarantee nothing.
         let Environment { mode, link, .. } = &self.environment;
         let is_promised =
             is_appended && (needs_slave || !mode.is_sync_pair() || link.is_connected());
@@ -332,7 +335,7 @@ impl History {
         }
     }
 
-    /// Returns whether the thread would go on at once.
+    /// Runs one background step on the master. Returns whether its thread has more work right away.
     pub(super) fn step_master(&mut self, step: BackgroundStep) -> bool {
         let begin = self.log_end();
         let min = self.store().min_phy_offset();
@@ -397,7 +400,8 @@ impl History {
         }
     }
 
-    /// Nothing runs meanwhile, so a long time is the same as frozen brokers.
+    /// Advances the time. Nothing runs meanwhile, so a long interval is equivalent to frozen
+    /// brokers.
     fn let_time_pass(&mut self) {
         let most = self.choose(&[1_000, 4_000, 4_000, 15_000]);
         self.environment.time.advance(self.rng.i64(0..most));
@@ -443,7 +447,8 @@ impl History {
 }
 
 impl Drop for History {
-    /// The link and the brokers' clocks refer to each other, which would keep their files open.
+    /// Breaks the reference cycle between the link and the brokers' clocks, which would keep the
+    /// brokers' files open.
     fn drop(&mut self) {
         self.environment.link.close();
     }

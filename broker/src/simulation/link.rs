@@ -15,7 +15,8 @@ use store::MessageStore;
 use super::process::{BROKER_NAME, SimulatedBroker};
 use crate::replication::ha::simulation::HaSteps;
 
-/// The replication steps of a broker that reaches this peer, or none.
+/// Returns the replication steps of `broker`, whose requests reach `peer`, or nobody if it is
+/// `None`.
 pub(super) fn ha_steps(broker: &SimulatedBroker, peer: Option<&SimulatedBroker>) -> HaSteps {
     // The name server lists only a peer that can be reached.
     let address = peer.map(|peer| (1, peer.state.node.address()));
@@ -58,12 +59,12 @@ struct ReplicationLink {
     master: Arc<BrokerState>,
     slave: Arc<BrokerState>,
     replica: Arc<SlaveReplica>,
-    /// Nothing gets through, but the master still counts on its slave.
+    /// Whether the link carries no data, while the master still considers its slave connected.
     is_stalled: bool,
 }
 
 impl ReplicationLink {
-    /// Lets the master answer what has waited for the slave.
+    /// Reports the slave's position to the master, which releases the responses that waited for it.
     fn report(&self) {
         let BrokerState {
             node,
@@ -87,7 +88,7 @@ impl ReplicationLink {
 pub(super) struct SharedLink(Arc<Mutex<Option<ReplicationLink>>>);
 
 impl SharedLink {
-    /// The slave's log must be a beginning of the master's.
+    /// Connects the slave to the master. The slave's log must be a prefix of the master's.
     pub(super) fn connect(&self, master: &Arc<BrokerState>, slave: &Arc<BrokerState>) {
         let link = ReplicationLink {
             replica: Arc::new(SlaveReplica::new(slave.node.listen_address(), 0, 0)),

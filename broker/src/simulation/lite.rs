@@ -23,14 +23,15 @@ use super::model::{
 use super::process::{BROKER_NAME, BackgroundStep, SUBSCRIPTION_TIMEOUT_MS};
 use super::producers::{ignore_response, number_of};
 
-/// A pop gives up after a second of real time. So only this many empty ones in a row are a fault.
+/// The number of consecutive empty pops that is treated as a failure. One empty pop is not enough,
+/// because a pop times out after a second of real time.
 const EMPTY_POPS: usize = 3;
 
 pub(super) fn lite_topic_of(queue: Name) -> Name {
     lite::parse_queue_name(queue).unwrap().1
 }
 
-/// The attributes of a group, as a request has them.
+/// Returns the attributes of a group in the format of a request.
 pub(super) fn attributes_of(group: Name) -> String {
     let own = match group {
         SHARED_GROUP => r#""+lite.sub.model":"Shared""#,
@@ -41,7 +42,7 @@ pub(super) fn attributes_of(group: Name) -> String {
     format!(r#"{{"+lite.bind.topic":"{LITE_PARENT}",{own}}}"#)
 }
 
-/// All subscriptions that there may be.
+/// Returns all possible subscriptions.
 pub(super) fn subscriptions() -> impl Iterator<Item = Setting> {
     let groups = [SHARED_GROUP, EXCLUSIVE_GROUP].into_iter();
     let clients = groups.flat_map(|group| LITE_CLIENTS.map(|client| (group, client)));
@@ -119,7 +120,8 @@ impl History {
         self.subscribe_to(subscriber, queue, start);
     }
 
-    /// `start` is an option with the offset that it means.
+    /// Subscribes a client to a lite topic. `start` is the offset option of the request, together
+    /// with the offset that it should resolve to.
     fn subscribe_to(
         &mut self,
         subscriber @ (group, client): (Name, Name),
@@ -141,7 +143,7 @@ impl History {
         self.change_subscriptions(subscriber, action, &[queue], option, events);
     }
 
-    /// All clients are silent for too long.
+    /// Lets so much time pass without requests that the subscriptions of all clients expire.
     pub(super) fn expire_subscriptions(&mut self) {
         self.load_leases();
         self.environment.time.advance(SUBSCRIPTION_TIMEOUT_MS + 1);
@@ -175,7 +177,7 @@ impl History {
         let group = self.choose(&LITE_GROUPS);
         let client = self.choose(&LITE_CLIENTS);
         let count = self.rng.i32(1..5);
-        // Only this step tells waiting consumers of a lease that has ended.
+        // Only the lease step notifies waiting consumers of an expired lease.
         let must_find = self.rng.bool();
         if must_find {
             self.step_master(BackgroundStep::Leases);
@@ -190,7 +192,8 @@ impl History {
         panic!("{client} of {group} is not given {queue:?}, which is ready");
     }
 
-    /// A lite topic of the client that has something for it, by the master's offsets and leases.
+    /// Returns a lite topic that has a message ready for this client, according to the master's
+    /// offsets and leases.
     fn first_ready(&self, group: Name, client: Name) -> Option<Name> {
         let broker = &self.master().state;
         LITE_QUEUES.into_iter().find(|queue| {
@@ -307,7 +310,8 @@ impl History {
             let new: ChangeInvisibleTimeResponseHeader = response.header().unwrap();
             message.handle.batch.pop_time = new.pop_time;
             message.handle.invisible_ms = new.invisible_time;
-            // A later response may follow a reset, and one without a record has no lease.
+            // Keep the new handle only if the response came at once and a record was appended. A
+            // delayed response may follow a reset, and without a record there is no lease.
             if history.log_end() > begin && history.now_ms() + new.invisible_time == until {
                 history.popped.push(message);
             }
@@ -317,7 +321,7 @@ impl History {
         self.submit(request.with_header(&header), [leased], keep_handle);
     }
 
-    /// Gives each lite topic a subscriber in each group, and acknowledges all that comes.
+    /// Gives each lite topic a subscriber in each group, and acknowledges all messages that arrive.
     pub(super) fn consume_lite_topics(&mut self) {
         for group in self.lite_groups() {
             for queue in LITE_QUEUES.into_iter().filter(|_| group != WILDCARD_GROUP) {
@@ -340,7 +344,8 @@ impl History {
         }
     }
 
-    /// None in a history without lite topics.
+    /// Returns the groups that consume lite topics. The list is empty in a history without lite
+    /// topics.
     pub(super) fn lite_groups(&self) -> Vec<Name> {
         let has_lite_topics = self.topics.contains_key(LITE_PARENT);
         LITE_GROUPS

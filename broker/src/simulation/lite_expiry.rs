@@ -11,7 +11,8 @@ use super::process::BackgroundStep;
 const EXPIRATION_MS: i64 = 60_000;
 
 impl History {
-    /// Waits until the lite topics are old enough, but one may get another message in time.
+    /// Advances the time until the lite topics are due to expire, and runs the expiry. Sometimes
+    /// one of them receives another message just before.
     pub(super) fn let_lite_topics_age(&mut self) {
         self.environment.time.advance(EXPIRATION_MS + 1);
         if self.one_in(3) {
@@ -47,7 +48,8 @@ impl History {
         self.end_step(begin);
     }
 
-    /// Takes the second step, if one is due. The rounds at the end of a history let nothing expire.
+    /// Runs the second step of an expiry, if one is pending. The rounds at the end of a history
+    /// start no new expiry.
     pub(super) fn finish_expiry(&mut self) {
         let is_due = |store: &MessageStore, queue| {
             store.light_queue(queue).is_none() && store.cached_end_offset(queue, 0) > Some(0)
@@ -57,8 +59,8 @@ impl History {
         }
     }
 
-    /// The master ends between the two steps, and so does the next one, before it has logged more
-    /// than some messages.
+    /// Kills the master between the two steps of an expiry. Then kills the next master as well,
+    /// when it has logged only a few messages.
     pub(super) fn interrupt_expiry(&mut self) {
         self.load_leases();
         self.step_master(BackgroundStep::StateLog);

@@ -1,4 +1,4 @@
-//! The time, which outlives a broker's process.
+//! The simulated time, which outlives a broker's process.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -29,8 +29,8 @@ impl SimulatedTime {
         self.latest_ms() - self.set_back_ms.load(Ordering::Relaxed)
     }
 
-    /// What the wall clock would show if it had never been set back. Whatever happens before its
-    /// time by this clock is early.
+    /// Returns what the wall clock would show if it had never been set back. An event is too early
+    /// only if it happens before its due time by this clock.
     pub(super) fn latest_ms(&self) -> i64 {
         EPOCH_MS
             + self.elapsed_ms.load(Ordering::Relaxed)

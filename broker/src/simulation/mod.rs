@@ -39,12 +39,12 @@ use runtime::sync::Mutex;
 
 use self::history::History;
 
-/// `./test.sh system` runs those from here to 2,000.
+/// The default seeds. `./test.sh system` runs the following ones, up to 2,000.
 const SEEDS: Range<u64> = 0..600;
 /// No further seeds are tried after this many have failed.
 const MAX_FAILURES: usize = 20;
 
-/// Returns the trace of a history, and why it has failed.
+/// Runs one history. Returns its trace and, if it has failed, the reason.
 fn run(seed: u64) -> (Vec<String>, Option<String>) {
     let mut history = History::new(seed);
     let failure = catch_unwind(AssertUnwindSafe(|| history.run())).err();
@@ -89,7 +89,8 @@ fn every_history_keeps_the_promises_of_its_mode() {
     panic!("replay with SIMULATION_SEEDS={seed}..{next} cargo test -p broker --lib every_history");
 }
 
-/// Seeds beyond those of CI. A new operation gives them other histories; replace them then.
+/// Regression seeds outside the range that CI runs. Adding an operation changes their histories, so
+/// replace the seeds when you do.
 #[test]
 fn histories_that_have_found_faults_pass() {
     for (seed, fault) in [

@@ -1,8 +1,8 @@
 //! The reference model: what clients may and must see.
 //!
-//! Each event is kept with the part of the log that its step has appended. If a fault takes the end
-//! of the log, the model is computed again from the events of the remaining part. A step that is
-//! cut in the middle is *torn*, and only there may its effects be missing or repeated.
+//! Each event is stored with the part of the log that its step has appended. If a fault loses the
+//! end of the log, the model is recomputed from the events of the remaining part. A step that is
+//! cut in the middle is *torn*. Only the effects of a torn step may be missing or repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -31,7 +31,7 @@ pub(super) const SHARED_GROUP: Name = "shared";
 pub(super) const EXCLUSIVE_GROUP: Name = "exclusive";
 pub(super) const WILDCARD_GROUP: Name = "wildcard";
 pub(super) const LITE_GROUPS: [Name; 3] = [SHARED_GROUP, EXCLUSIVE_GROUP, WILDCARD_GROUP];
-/// Each of these groups has both.
+/// The clients of each group that consumes lite topics.
 pub(super) const LITE_CLIENTS: [Name; 2] = ["one", "two"];
 
 pub(super) const USER: Name = "alice";
@@ -86,7 +86,8 @@ pub(super) fn key_of(number: MessageNumber) -> u32 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct QueueEntry {
     pub(super) number: MessageNumber,
-    /// Its place in the log; empty for an offset that a lite topic has left out after its expiry.
+    /// The position of the message in the log. The range is empty for an offset that a lite topic
+    /// has skipped after its expiry.
     pub(super) record: Range<u64>,
 }
 
@@ -103,7 +104,7 @@ pub(super) enum Event {
     Arrived(QueueKey, QueueEntry),
     /// An acting slave has sent a waiting message to another master.
     Escaped(Name, MessageNumber),
-    /// The offset of [`PULL_GROUP`] is this one now, but perhaps not in the log.
+    /// The offset of [`PULL_GROUP`] has changed to this value, which may not be in the log yet.
     OffsetChanged(QueueKey, Option<i64>),
     OffsetsLogged,
     /// The group has the message on lease until this time.
@@ -111,29 +112,29 @@ pub(super) enum Event {
     Acknowledged(Name, MessageNumber),
     /// The group has popped from this queue, which ends a reset.
     Visited(Name, QueueKey),
-    /// The master has lost what was only in its memory.
+    /// The master has restarted, and has lost the state that was only in its memory.
     Restarted,
-    /// The group continues at this offset.
+    /// The group's offset in this queue was reset to this value.
     Reset(Name, QueueKey, i64),
     /// The setting has this value now, or none.
     Configured(Setting, Option<String>),
     TopicDeleted(Name),
     GroupDeleted(Name),
-    /// The queue of a lite topic has lost its messages.
+    /// The queue of a lite topic has expired and lost its messages.
     Expired(Name),
-    /// The first message since then has this offset.
+    /// An expired queue has received its first new message, at this offset.
     Continued(Name, i64),
 }
 
-/// Something that an administrator decides.
+/// A value that is configured by request, and that the model tracks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Setting {
     QueuesOfTopic(Name),
     RetriesOfGroup(Name),
-    /// Of a group on a topic.
+    /// The request mode of a group on a topic.
     RequestMode(Name, Name),
     PasswordOfUser(Name),
-    /// Of a group's client to the queue of a lite topic. The value is empty.
+    /// The subscription of a group's client to the queue of a lite topic. The value is empty.
     Subscription(Name, Name, Name),
 }
 
@@ -151,44 +152,47 @@ pub(super) struct Delivery {
     pub(super) arrived: u32,
     /// The first arrival must not be before this time.
     pub(super) not_before: i64,
-    /// The last one is due at this time.
+    /// The time at which the last arrival is due.
     pub(super) due: i64,
     is_transaction: bool,
-    /// The broker has given the transaction up. As upstream, a late commit still delivers it.
+    /// Whether the broker has abandoned the transaction. As in upstream, a late commit still
+    /// delivers the message.
     is_abandoned: bool,
-    /// Copies of its half message whose op message may be lost, so that their source is open, too.
+    /// The number of copies of the half message whose op message may be lost. For each of them, the
+    /// original half message may still be open, too.
     torn_copy_count: u32,
     pub(super) is_decided: bool,
 }
 
-/// What a group that pops has done with a message.
+/// The state of one message in one pop consumer group.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PopStatus {
     leased_until: i64,
-    /// It is acknowledged, or a dead letter.
+    /// Whether the message is acknowledged or has become a dead letter.
     is_done: bool,
-    /// A reset has passed it.
+    /// Whether an offset reset has skipped the message.
     is_skipped: bool,
-    /// The group may have several copies of it.
+    /// Whether the group may receive duplicates of the message.
     may_repeat: bool,
-    /// Position of its newest copy in a retry topic.
+    /// The log position of the message's newest copy in a retry topic.
     retry_position: u64,
 }
 
 /// The state that follows from a list of events.
 #[derive(Default)]
 pub(super) struct ReferenceState {
-    /// Without the messages of deleted topics.
+    /// The expected deliveries, by topic and message. Messages of deleted topics are removed.
     pub(super) deliveries: BTreeMap<(Name, MessageNumber), Delivery>,
     queues: BTreeMap<QueueKey, Vec<QueueEntry>>,
-    /// Queues that have got no message since they expired. Copies may differ in where they end.
+    /// Queues that have received no message since they expired. Replicas may disagree on their end
+    /// offsets.
     expired: BTreeSet<Name>,
     /// The offsets of [`PULL_GROUP`]: the last one that is in the log, and all later ones.
     offsets: BTreeMap<QueueKey, Vec<Option<i64>>>,
-    /// Resets of groups that pop, with whether a pop has ended them. Until that is in the log, a
-    /// restart repeats them.
+    /// The offset resets of pop consumer groups, each with whether a pop has consumed it. Until
+    /// that pop is in the log, a restart applies the reset again.
     resets: BTreeMap<(Name, QueueKey), (i64, bool)>,
-    /// By group and message.
+    /// The state of popped messages, by group and message.
     pops: BTreeMap<(Name, MessageNumber), PopStatus>,
     /// The values that each setting may have. There are several only after a torn step.
     settings: BTreeMap<Setting, Vec<Option<String>>>,
@@ -204,7 +208,8 @@ impl ReferenceState {
         self.expired.contains(topic)
     }
 
-    /// The offsets that a copy of the log may have. The master has the last one.
+    /// Returns the consumer offsets that a replica may have for this queue. The master has the last
+    /// one.
     pub(super) fn offsets(&self, queue: QueueKey) -> &[Option<i64>] {
         self.offsets.get(&queue).map_or(&[None], Vec::as_slice)
     }
@@ -219,7 +224,8 @@ impl ReferenceState {
         entries.rfind(|entry| key_of(entry.number) == key)
     }
 
-    /// Whether the group must still get this message. It need not if the message has expired.
+    /// Whether the group must still receive this message. That is not required once the message has
+    /// expired.
     pub(super) fn must_pop(&self, group: Name, entry: &QueueEntry, expired_below: u64) -> bool {
         let status = self.pops.get(&(group, entry.number));
         let status = status.cloned().unwrap_or_default();
@@ -228,7 +234,7 @@ impl ReferenceState {
         is_stored && !status.is_done && !status.is_skipped
     }
 
-    /// Whether a lease of this message may be gone before its time.
+    /// Whether this message may be redelivered before its lease expires.
     pub(super) fn may_repeat(&self, group: Name, number: MessageNumber) -> bool {
         let status = self.pops.get(&(group, number));
         status.is_some_and(|status| status.may_repeat)
@@ -304,7 +310,8 @@ impl ReferenceState {
                 delivery.is_decided = !is_torn;
             }),
             Event::Escaped(topic, number) => self.update(topic, number, |delivery| {
-                // If the master has lost its note of it, the message may enter its topic, too.
+                // If the master has lost its record of the escape, it may also deliver the message
+                // itself.
                 if is_torn {
                     delivery.least = 0;
                 } else {
@@ -329,7 +336,8 @@ impl ReferenceState {
             }
             Event::TopicDeleted(topic) => self.delete_topic(topic),
             Event::GroupDeleted(group) => self.delete_group(group),
-            // The record of each following event is the last one of its step.
+            // Each of the following events is logged by the last record of its step, so a torn step
+            // has no effect.
             _ if is_torn => {}
             Event::Prepared(topic, number, decision) => {
                 let delivery = self.deliveries.entry((topic, number)).or_default();
@@ -374,8 +382,9 @@ impl ReferenceState {
         self.offsets.entry(queue).or_insert_with(|| vec![None])
     }
 
-    /// If the step is torn, the message is there but not the note that says so. A commit and a
-    /// retry of a pop are then repeated.
+    /// Applies the arrival of a message in a queue. If the step is torn, the message is stored, but
+    /// the record that marks it as delivered is lost. A transaction commit or a pop retry is then
+    /// repeated.
     fn apply_arrival(&mut self, queue @ (topic, _): QueueKey, entry: &QueueEntry, is_torn: bool) {
         self.queues.entry(queue).or_default().push(entry.clone());
         if topic == TRANS_CHECK_MAX_TIME_TOPIC {
@@ -418,7 +427,7 @@ impl ReferenceState {
         for (at, entry) in (0..).zip(self.queue(queue).to_vec()) {
             let status = self.status(group, entry.number);
             if at >= offset {
-                // A reset does not reach the retry topic.
+                // A reset does not affect the retry topic.
                 let may_repeat = status.may_repeat || status.retry_position > 0;
                 *status = PopStatus {
                     may_repeat,
@@ -437,7 +446,7 @@ impl ReferenceState {
             for entry in &entries {
                 self.status(group, entry.number).may_repeat = true;
             }
-            // A reset that waits may outlast an unfinished removal.
+            // A pending reset may survive an unfinished removal of the queue.
             let reset = self.resets.entry((group, (topic, 0)));
             reset.and_modify(|(offset, _)| *offset = 0);
         }
@@ -472,7 +481,7 @@ impl ReferenceState {
     }
 }
 
-/// The group whose retries or dead letters of pops this topic has.
+/// Returns the pop consumer group for which `topic` is a retry or dead-letter topic.
 fn popping_group_of(topic: Name) -> Option<Name> {
     let dead_letters = POP_DEAD_LETTERS.iter().find(|(of, _)| *of == topic);
     let group = dead_letters.map(|(_, group)| *group);
@@ -482,7 +491,7 @@ fn popping_group_of(topic: Name) -> Option<Name> {
 #[derive(Clone)]
 struct LoggedEvent {
     event: Event,
-    /// What its step has appended.
+    /// The range of the log that the event's step has appended.
     step: Range<u64>,
     is_torn: bool,
 }
@@ -494,9 +503,10 @@ pub(super) struct Fork(Vec<LoggedEvent>);
 pub(super) struct Model {
     events: Vec<LoggedEvent>,
     pub(super) state: ReferenceState,
-    /// End of the last record whose response has made the promise of the mode.
+    /// The end of the last acknowledged record, up to which the mode's durability guarantee
+    /// applies.
     pub(super) acknowledged_end: u64,
-    /// Retention may have taken messages below this position from consumers.
+    /// Retention may have deleted messages below this position before they were consumed.
     pub(super) expired_below: u64,
 }
 
@@ -514,8 +524,8 @@ impl Model {
         Fork(self.events.clone())
     }
 
-    /// The log ended at `common`, and has got the records of the fork behind that.
-    /// [`Self::truncate`] must follow.
+    /// Switches to the events of `fork`, for a log that ended at `common` and has then received the
+    /// fork's records after that position. [`Self::truncate`] must be called next.
     pub(super) fn switch_to(&mut self, fork: Fork, common: u64) {
         self.truncate(common);
         let mut own = std::mem::replace(&mut self.events, fork.0);
@@ -529,8 +539,8 @@ impl Model {
         self.events.extend(own);
     }
 
-    /// Goes back to the state of a log that ends here. Returns the events that are affected, each
-    /// with whether a part of its step remains.
+    /// Rewinds to the state of a log that ends at `end`. Returns the affected events, each with
+    /// whether a part of its step remains.
     pub(super) fn truncate(&mut self, end: u64) -> Vec<(Event, bool)> {
         let mut lost = Vec::new();
         self.events.retain_mut(|logged| {
@@ -540,7 +550,8 @@ impl Model {
             lost.push((logged.event.clone(), logged.step.start < end));
             let is_kept = match &logged.event {
                 Event::Arrived(_, entry) | Event::Requeued(entry) => entry.record.end <= end,
-                // Other brokers and `users.json` remember these without the log.
+                // These events survive the loss of the log, because other brokers or `users.json`
+                // have their effects.
                 Event::Escaped(..) | Event::Configured(Setting::PasswordOfUser(_), _) => true,
                 _ => logged.step.start < end,
             };

@@ -34,10 +34,11 @@ use crate::{BrokerConfig, BrokerSettings, broker, state_log};
 pub(super) const BROKER_NAME: &str = "broker-a";
 pub(super) const SEGMENT_BYTES: u64 = 8 << 10;
 pub(super) const DELAY_LEVELS_MS: [i64; 3] = [1_000, 3_000, 8_000];
-/// With these, users are encrypted for the log.
+/// The group's credentials, with which users are encrypted for the log.
 const CREDENTIALS: &str = r#"{"accessKey":"broker","secretKey":"secret-of-the-group"}"#;
 
-/// Only the operation that lets subscriptions expire takes so long.
+/// The timeout of lite subscriptions. It is so long that only the operation that expires them
+/// reaches it.
 pub(super) const SUBSCRIPTION_TIMEOUT_MS: i64 = 24 * 3_600_000;
 
 /// How a group is configured.
@@ -46,7 +47,8 @@ pub(super) struct Mode {
     pub(super) has_slave: bool,
     pub(super) master_role: BrokerRole,
     pub(super) flush: FlushDiskType,
-    /// A master that has lost records syncs a new one before the next fault, as a busy one does.
+    /// Whether a master that has lost records flushes a new record before the next fault, as a busy
+    /// master does.
     pub(super) writes_at_once: bool,
     pub(super) transaction_check_max: i32,
 }
@@ -57,7 +59,7 @@ impl Mode {
     }
 }
 
-/// What all brokers of a history share.
+/// The environment that all brokers of a history share.
 #[derive(Clone)]
 pub(super) struct Environment {
     pub(super) mode: Mode,
@@ -88,7 +90,7 @@ impl Environment {
     }
 }
 
-/// The clock of one broker. While the broker waits, it syncs the log and replicates it.
+/// The clock of one broker. While the broker waits, this clock flushes and replicates the log.
 struct SimulatedClock {
     time: Arc<SimulatedTime>,
     store: OnceLock<Weak<MessageStore>>,
@@ -108,7 +110,8 @@ impl Clock for SimulatedClock {
         0
     }
 
-    /// If that does not help, the wait has timed out.
+    /// Flushes and then replicates the log, stopping as soon as `is_done` holds. If it still does
+    /// not hold, the wait has timed out.
     fn wait(&self, is_done: &dyn Fn() -> bool, _block: &mut dyn FnMut()) {
         if !is_done()
             && let Some(store) = self.store.get().and_then(Weak::upgrade)
@@ -146,7 +149,7 @@ pub(super) struct SimulatedBroker {
     pub(super) connection: SimulatedConnection,
     pub(super) services: BackgroundServices,
     lite_expiry: LiteTopicExpiryScanner,
-    /// The store keeps only a weak reference.
+    /// Keeps the service alive, because the store has only a weak reference to it.
     _ha: Arc<crate::replication::ha::HaService>,
 }
 
@@ -200,7 +203,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     let store = MessageStore::open_with_disk(config, clock.clone(), volume.disk.clone()).unwrap();
     clock.store.set(Arc::downgrade(&store)).unwrap();
 
-    // The store's threads run while the rest of the broker starts.
+    // In production, the store's threads run while the rest of the broker starts.
     let min = store.min_phy_offset();
     store.delete_expired_now();
     store.step(StoreBackgroundTaskKind::Clean);
@@ -210,7 +213,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
         "retention has not asked the broker"
     );
 
-    // Making a certificate takes longer than the rest of a start.
+    // Share one certificate, because generating it takes longer than the rest of a start.
     static TLS: OnceLock<Arc<TlsContext>> = OnceLock::new();
     let access = (
         Arc::clone(TLS.get_or_init(|| settings.tls().unwrap())),
@@ -228,7 +231,7 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
     let built = broker::build(settings, access, clock, store, addresses, on_damage);
     let (state, registration) = built.unwrap();
 
-    // The name servers know every change at once.
+    // In the simulation, the name servers learn of every change at once.
     registration
         .state
         .registered_topic_change_count
@@ -261,7 +264,7 @@ impl SimulatedBroker {
         }
     }
 
-    /// Returns whether the thread would go on at once.
+    /// Runs one background step. Returns whether its thread has more work right away.
     pub(super) fn step(&mut self, step: BackgroundStep) -> bool {
         let state = &self.state;
         let services = &self.services;

@@ -23,7 +23,7 @@ pub(super) fn number_of(record: &MessageRecordView<'_>) -> MessageNumber {
     MessageNumber::from_be_bytes(*record.body.first_chunk().unwrap())
 }
 
-/// For a response that contains nothing of interest.
+/// Returns a handler that ignores the response.
 pub(super) fn ignore_response() -> ResponseHandler {
     Box::new(|_, _| {})
 }
@@ -88,13 +88,13 @@ impl History {
         draft.with("UNIQ_KEY", format_args!("M{number}"))
     }
 
-    /// A queue that one of the usual topics has now.
+    /// Chooses an existing queue of one of the ordinary topics.
     pub(super) fn choose_queue(&mut self) -> QueueKey {
         let topic = self.choose(&TOPICS);
         (topic, self.rng.i32(0..self.topics[topic]))
     }
 
-    /// Sends messages that enter this queue and these other topics at once.
+    /// Sends messages that enter `queue` and the given other topics without a delay.
     fn send_now(
         &mut self,
         request: RemotingCommand,
@@ -200,7 +200,7 @@ impl History {
         self.submit(request, [Event::Sent(topic, number, due)], keep_handle);
     }
 
-    /// The handle is kept, so a message may be recalled twice.
+    /// Recalls a timer message. The handle is kept, so a message may be recalled twice.
     pub(super) fn recall(&mut self) {
         let Some((topic, number, handle)) = self.rng.choice(&self.producers.recallable) else {
             return;
@@ -245,7 +245,7 @@ impl History {
         }
     }
 
-    /// Answers the master's questions about open transactions, which may be outdated by now.
+    /// Answers the master's transaction checks, which may be stale by now.
     pub(super) fn answer_checks(&mut self) {
         let mut requests = self.master().connection.take_requests();
         requests.retain(|request| request.code != request_code::NOTIFY_UNSUBSCRIBE_LITE);
@@ -269,7 +269,7 @@ impl History {
     }
 
     fn send_decision(&mut self, prepared: &PreparedMessage) {
-        // The request would wait for this step.
+        // Load the half messages first, because the request would wait for that.
         if !self.master().state.half_messages.is_loaded() {
             self.step_master(BackgroundStep::Transactions);
         }

@@ -9,18 +9,19 @@ use super::producers::LONG_DELAY_MS;
 
 /// The seed of a master without a slave.
 const SEED: u64 = 0;
-/// Enough for all delays and decisions that are drawn.
+/// The number of messages to send; enough to draw every kind of delay and decision.
 const MESSAGES: usize = 12;
 
-/// Calls `read` while the messages of `send` are due and cannot be read: before the queues are
-/// loaded, before the services have loaded their state, and after that.
+/// Checks that failed reads lose no message. Calls `read` while the messages from `send` are due
+/// but unreadable, at three points: before the queues are loaded, before the services have loaded
+/// their state, and afterwards.
 fn check_nothing_is_lost(send: fn(&mut History), read: fn(&mut History)) {
     for (are_queues_loaded, is_loaded) in [(false, false), (true, false), (true, true)] {
         let mut history = History::new(SEED);
         history.install();
         (0..MESSAGES).for_each(|_| send(&mut history));
 
-        // The restart empties the ring.
+        // The restart empties the tail cache, so that reads go to the disk.
         history.stop_master();
 
         // Loading a queue may read the log, too.
@@ -41,7 +42,7 @@ fn check_nothing_is_lost(send: fn(&mut History), read: fn(&mut History)) {
     }
 }
 
-/// Unlike [`History::step_master`], this lets a step fail.
+/// Runs the steps of the master's services. Unlike [`History::step_master`], this lets a step fail.
 fn step_services(history: &mut History) {
     let begin = history.log_end();
     let services = &history.master().services;

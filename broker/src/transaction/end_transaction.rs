@@ -17,11 +17,12 @@ use crate::send::put::MessageAppender;
 const HALF_TABLE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct EndTransactionRequest {
-    /// Clients of 4.x do not name it.
+    /// The topic of the message. 4.x clients do not send it.
     pub(crate) topic: Option<String>,
     pub(crate) producer_group: String,
-    /// Position of the half message in the log, and its offset in the half queue.
+    /// The position of the half message in the log.
     pub(crate) phy_offset: i64,
+    /// The offset of the half message in the half queue.
     pub(crate) queue_offset: i64,
     pub(crate) decision: TransactionDecision,
 }
@@ -39,7 +40,7 @@ impl AccessControlledRequest for EndTransactionRequest {
 }
 
 /// Appends the decision if the half message is in memory, as it usually is. The caller must write
-/// the log. `None` means that [`end_from_disk`] must follow.
+/// the log. `None` means that the caller must continue with [`end_from_disk`].
 pub(crate) fn end_in_memory(
     appender: &MessageAppender<'_>,
     request: &Authorized<EndTransactionRequest>,
@@ -52,11 +53,13 @@ pub(crate) fn end_in_memory(
             remark,
         ));
     }
+
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
     if request.decision == TransactionDecision::Unknown {
-        // The request is only confirmed, as in upstream. The producer will be asked later.
+        // The request is only acknowledged, as in upstream. The producer will be asked later.
         return Ok(Some(ResponseDurabilityRequirement::nothing(broker)));
     }
+
     let is_loaded = broker.half_messages.is_loaded();
     let half_message = is_loaded.then(|| broker.store.record_in_memory(position));
     match half_message.flatten() {
@@ -65,8 +68,8 @@ pub(crate) fn end_in_memory(
     }
 }
 
-/// The same for a half message on disk, or one that the table of half messages does not know.
-/// Blocks, and writes the log.
+/// Like [`end_in_memory`], for a half message that is on disk or unknown to the table of half
+/// messages. Blocks, and writes the log.
 pub(crate) fn end_from_disk(
     broker: &Arc<BrokerState>,
     request: &Authorized<EndTransactionRequest>,
@@ -74,16 +77,19 @@ pub(crate) fn end_from_disk(
     broker.half_messages.wait_loaded(HALF_TABLE_LOAD_TIMEOUT);
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
     let half_message = broker.store.record_at(position)?.ok_or_else(not_found)?;
+
     let appender = MessageAppender {
         broker,
         config: &broker.node.config(),
         topics: &broker.metadata.topics.table(),
     };
-    let target = end(&appender, request, &half_message, true)?.ok_or_else(not_found)?;
+    let requirement = end(&appender, request, &half_message, true)?.ok_or_else(not_found)?;
     broker.store.drive();
-    Ok(target)
+    Ok(requirement)
 }
 
+/// Checks the request against the stored half message, and appends the decision. Returns `None` if
+/// that needs a disk read and the caller may not block.
 fn end(
     appender: &MessageAppender<'_>,
     request: &Authorized<EndTransactionRequest>,
@@ -94,12 +100,14 @@ fn end(
     let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
     let principal = request.principal();
     principal.check_stored(request.code(), published(half.real_topic))?;
+
     half.matches(
         &request.producer_group,
         request.queue_offset,
         request.phy_offset,
     )
     .map_err(|error| RequestError::system_error(error.to_string()))?;
+
     let ended = appender.end_transaction(&half, request.decision, may_block)?;
     Ok(ended.map(|ended| ResponseDurabilityRequirement {
         ack_level: ended.level,

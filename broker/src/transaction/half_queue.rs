@@ -1,9 +1,9 @@
 //! Writes the decisions about half messages: commits and rollbacks, copies to the end of the half
 //! queue, and moves to TRANS_CHECK_MAX_TIME_TOPIC.
 //!
-//! Each is appended together with the op message that finishes the half message. Outside of dledger
-//! a power cut can end the log between the two. The half message is then still open: it is not
-//! lost, but its commit or its move may be repeated.
+//! Each decision is appended together with the op message that finishes the half message. Except in
+//! DLedger mode, a power cut can end the log between the two. The half message is then still open:
+//! it is not lost, but its commit or its move may be repeated.
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,13 +31,15 @@ use crate::send::put::{MAX_PROPERTIES_BYTES, MessageAppender};
 /// A commit or rollback that was appended but is not written yet.
 pub(crate) struct PendingEndTransactionWrite {
     pub(crate) end_phy_offset: u64,
-    /// What the response waits for.
+    /// The durability that the response waits for.
     pub(crate) level: SendAckLevel,
 }
 
 impl MessageAppender<'_> {
-    /// Commits a half message or rolls it back. A repeated decision changes nothing. Returns `None`
-    /// if only the op queue knows whether it is one, unless the caller `may_block`.
+    /// Commits a half message or rolls it back. A repeated decision changes nothing.
+    ///
+    /// If only the op queue knows whether the decision is a repetition, the queue is read if
+    /// `may_block` is set; otherwise `None` is returned.
     pub(super) fn end_transaction(
         &self,
         half: &HalfMessage<'_>,
@@ -45,13 +47,16 @@ impl MessageAppender<'_> {
         may_block: bool,
     ) -> Result<Option<PendingEndTransactionWrite>, RequestError> {
         let table = &self.broker.half_messages;
-        let end = || self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let outcome = match table.finish(half.offset, end()) {
+        let half_queue_end = || self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let outcome = match table.finish(half.offset, half_queue_end()) {
             FinishHalfMessageOutcome::Forgotten if may_block => {
                 match logged_state(self.broker, half.offset)? {
                     HalfMessageState::Finished => FinishHalfMessageOutcome::Already,
-                    HalfMessageState::Moved => table.finish_undecided(half.offset, end()),
-                    // Apache's broker or an acting slave has made a copy that does not name it.
+                    HalfMessageState::Moved => {
+                        table.finish_undecided(half.offset, half_queue_end())
+                    }
+                    // Apache's broker or an acting slave has made a copy that does not refer to
+                    // this original.
                     HalfMessageState::Open => {
                         return Err(RequestError::system_error(
                             "this half message was replaced by a copy: only the answer to a check counts",
@@ -61,6 +66,7 @@ impl MessageAppender<'_> {
             }
             outcome => outcome,
         };
+
         let undo = match outcome {
             FinishHalfMessageOutcome::Forgotten => return Ok(None),
             FinishHalfMessageOutcome::Now(undo) => undo,
@@ -78,17 +84,19 @@ impl MessageAppender<'_> {
                 ));
             }
         };
-        let ended = self.store_decision(half, decision);
-        match (&ended, decision) {
+
+        let result = self.store_decision(half, decision);
+        match (&result, decision) {
             (Err(_), _) => table.undo_finish(undo),
             (Ok(_), TransactionDecision::Commit) => {
                 count(&self.broker.node.metrics.committed_transactions)
             }
             (Ok(_), _) => count(&self.broker.node.metrics.rolled_back_transactions),
         }
-        ended.map(Some)
+        result.map(Some)
     }
 
+    /// Appends the op messages that finish a half message and, for a commit, the real message.
     fn store_decision(
         &self,
         half: &HalfMessage<'_>,
@@ -100,49 +108,57 @@ impl MessageAppender<'_> {
             system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
         let ops = OpMessagesForOneHalfMessage::new(half, HalfMessageState::Finished, 0);
         let properties = String::from_utf8_lossy(record.properties);
-        let seen = scan(properties.as_bytes());
+        let scanned = scan(properties.as_bytes());
         let mut messages: SmallVec<[BrokerProducedMessage<'_>; 4]> = SmallVec::new();
+
         let real_topic = match decision {
             TransactionDecision::Commit => {
-                let topic = self.topics.get(half.real_topic);
-                let topic = topic.filter(|_| !is_of_deleted_topic(broker, half));
-                Some(topic.ok_or_else(|| RequestError::topic_absent(half.real_topic))?)
+                let Some(topic) = self.topics.get(half.real_topic) else {
+                    return Err(RequestError::topic_absent(half.real_topic));
+                };
+                if is_of_deleted_topic(broker, half) {
+                    return Err(RequestError::topic_absent(half.real_topic));
+                }
+                Some(topic)
             }
             TransactionDecision::Rollback | TransactionDecision::Unknown => None,
         };
+
         if let Some(topic) = real_topic {
             messages.push(BrokerProducedMessage {
                 queue_id: topic.queue_now(half.queue_id),
                 sys_flag: record.sys_flag & !sys_flag::TRANSACTION_MASK
                     | sys_flag::TRANSACTION_COMMIT,
                 prepared_transaction_offset: record.physical_offset,
-                delay_level: seen.delay_level,
+                delay_level: scanned.delay_level,
                 ..copy_of(record, topic, &properties)
             });
         }
         ops.push(&mut messages, broker, &op_topic);
+
         let appended = append_inner(broker, &messages).map_err(|e| self.map_put_error(&e))?;
-        if let (Some(topic), Some(stored)) = (real_topic, appended.records.first()) {
+        if let (Some(topic), Some(record_info)) = (real_topic, appended.records.first()) {
             let stats = &broker.node.stats;
-            stats.put(topic.stats(stats), 1, stored.size.into());
+            stats.put(topic.stats(stats), 1, record_info.size.into());
         }
-        Ok(self.ended(seen.skips_store_wait, appended.end_phy_offset))
+        Ok(self.ended(scanned.skips_store_wait, appended.end_phy_offset))
     }
 
-    /// The response waits until the decision is as durable as a normal message. It also waits for a
-    /// slave that is missing: for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is not
-    /// the master.
-    fn ended(&self, no_wait: bool, end_phy_offset: u64) -> PendingEndTransactionWrite {
+    /// Chooses how durable a decision must be before the response: as durable as a normal message.
+    /// The response also waits for a missing slave, because for END_TRANSACTION,
+    /// SLAVE_NOT_AVAILABLE means that the broker is not the master.
+    fn ended(&self, skips_store_wait: bool, end_phy_offset: u64) -> PendingEndTransactionWrite {
         let is_referenced = true;
-        let level =
-            match self
-                .broker
-                .send_ack_level(self.config, no_wait, is_referenced, end_phy_offset)
-            {
-                (level, response_code::SUCCESS) => level,
-                (SendAckLevel::Flushed, _) => SendAckLevel::FlushedReplicated,
-                _ => SendAckLevel::Replicated,
-            };
+        let level = match self.broker.send_ack_level(
+            self.config,
+            skips_store_wait,
+            is_referenced,
+            end_phy_offset,
+        ) {
+            (level, response_code::SUCCESS) => level,
+            (SendAckLevel::Flushed, _) => SendAckLevel::FlushedReplicated,
+            _ => SendAckLevel::Replicated,
+        };
         PendingEndTransactionWrite {
             end_phy_offset,
             level,
@@ -150,7 +166,8 @@ impl MessageAppender<'_> {
     }
 }
 
-/// Whether the topic was deleted after this half message was stored. There may be a new one.
+/// Whether the topic was deleted after this half message was stored. A new topic with the same name
+/// may exist.
 pub(super) fn is_of_deleted_topic(broker: &BrokerState, half: &HalfMessage<'_>) -> bool {
     broker
         .state_log
@@ -173,47 +190,49 @@ fn count(counter: &AtomicU64) {
 /// Where an open half message is copied to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HalfMessageMoveReason {
-    /// To the end of the half queue, because its producer is asked. Contains how many times,
-    /// including this one.
+    /// To the end of the half queue, because its producer is being asked. Holds the number of
+    /// checks, including this one.
     Check(i32),
-    /// To the end of the half queue, without asking. Needed if the message would soon be deleted
-    /// with the oldest log files, or if it keeps the committed offsets from moving.
+    /// To the end of the half queue, without a check. This is needed if the message would soon be
+    /// deleted with the oldest log files, or if it keeps the committed offsets from advancing.
     Forward,
     /// To TRANS_CHECK_MAX_TIME_TOPIC.
     GiveUp,
 }
 
-/// Appends copies of half messages at their new places, with op messages for the old ones. The
-/// result starts with one record for each copy.
+/// Appends copies of half messages to their new queues, with op messages that mark the old ones as
+/// moved. The result starts with one record for each copy.
 pub(super) fn move_half_messages(
     broker: &BrokerState,
     moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
 ) -> Result<AppendResult, PutError> {
     let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
-    let max_time_topic = if moves
+    let has_give_up = moves
         .iter()
-        .any(|(_, to)| *to == HalfMessageMoveReason::GiveUp)
-    {
+        .any(|(_, reason)| *reason == HalfMessageMoveReason::GiveUp);
+    let max_time_topic = if has_give_up {
         Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
     } else {
         None
     };
+
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
-        .map(|(half, to)| match to {
+        .map(|(half, reason)| match reason {
             HalfMessageMoveReason::Check(times) => lossy(half.copied_properties(Some(*times))),
             HalfMessageMoveReason::Forward => lossy(half.copied_properties(None)),
-            // It names its original, so that it cannot be resumed after a late decision.
+            // The copy refers to its original, so that it cannot be resumed after a late decision.
             HalfMessageMoveReason::GiveUp => match half.copied_properties(None) {
-                named if named.len() <= MAX_PROPERTIES_BYTES => lossy(named),
+                copied if copied.len() <= MAX_PROPERTIES_BYTES => lossy(copied),
                 _ => String::from_utf8_lossy(half.record.properties),
             },
         })
         .collect();
+
     let ops: Vec<OpMessagesForOneHalfMessage> = moves
         .iter()
-        .map(|(half, to)| match to {
+        .map(|(half, reason)| match reason {
             HalfMessageMoveReason::Check(times) => {
                 OpMessagesForOneHalfMessage::of_moved(half, *times)
             }
@@ -222,16 +241,17 @@ pub(super) fn move_half_messages(
             }
         })
         .collect();
+
     let mut messages = Vec::with_capacity(moves.len() * 2);
-    for ((half, to), properties) in moves.iter().zip(&properties) {
-        let topic = match (to, &max_time_topic) {
+    for ((half, reason), properties) in moves.iter().zip(&properties) {
+        let topic = match (reason, &max_time_topic) {
             (HalfMessageMoveReason::GiveUp, Some(topic)) => topic,
             _ => &half_topic,
         };
         messages.push(copy_of(&half.record, topic, properties));
     }
-    for ops in &ops {
-        ops.push(&mut messages, broker, &op_topic);
+    for move_ops in &ops {
+        move_ops.push(&mut messages, broker, &op_topic);
     }
     append_inner(broker, &messages)
 }
@@ -249,46 +269,49 @@ pub(crate) fn resume(
     broker: &BrokerState,
     record: MessageRecordView<'_>,
 ) -> Result<AppendResult, RequestError> {
-    let refuse = |why: &str| {
-        RequestError::system_error(format!(
-            "Put message back to {TRANS_HALF_TOPIC} failed: {why}"
-        ))
-    };
     let mut half = HalfMessage::of(record)
         .filter(|half| !half.producer_group.is_empty())
-        .ok_or_else(|| refuse("it is no half message"))?;
+        .ok_or_else(|| resume_failed("it is no half message"))?;
     let is_in_half_queue = record.topic == TRANS_HALF_TOPIC.as_bytes();
     if !is_in_half_queue {
         half.offset.queue_offset = half.offset.original_queue_offset;
     }
-    let end = || broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+
     // Finish the old half message first. Otherwise the producer could commit both it and the new
     // copy.
-    let undo = if is_in_half_queue
+    let has_known_offset = is_in_half_queue
         || record
             .property(property::TRAN_PREPARED_QUEUE_OFFSET)
-            .is_some()
-    {
+            .is_some();
+    let undo = if has_known_offset {
         let table = &broker.half_messages;
-        let outcome = match table.finish(half.offset, end()) {
+        let half_queue_end = || broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let outcome = match table.finish(half.offset, half_queue_end()) {
             FinishHalfMessageOutcome::Forgotten => match logged_state(broker, half.offset)? {
                 HalfMessageState::Finished => FinishHalfMessageOutcome::Already,
-                _ => table.finish_undecided(half.offset, end()),
+                _ => table.finish_undecided(half.offset, half_queue_end()),
             },
             outcome => outcome,
         };
         match outcome {
-            FinishHalfMessageOutcome::NoSuchMessage => return Err(refuse("it is no half message")),
+            FinishHalfMessageOutcome::NoSuchMessage => {
+                return Err(resume_failed("it is no half message"));
+            }
             FinishHalfMessageOutcome::Now(undo) => Some(undo),
-            FinishHalfMessageOutcome::Already => return Err(refuse("its transaction has ended")),
+            FinishHalfMessageOutcome::Already => {
+                return Err(resume_failed("its transaction has ended"));
+            }
             FinishHalfMessageOutcome::NotKnown | FinishHalfMessageOutcome::Forgotten => {
-                return Err(refuse("the half messages are being read from the log"));
+                return Err(resume_failed(
+                    "the half messages are being read from the log",
+                ));
             }
         }
     } else {
         None
     };
-    let put = || {
+
+    let append_copy = || {
         let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
         let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
         let properties = lossy(half.resumed_properties());
@@ -299,16 +322,22 @@ pub(crate) fn resume(
         }
         append_inner(broker, &messages)
     };
-    put().map_err(|error: PutError| {
+    append_copy().map_err(|error: PutError| {
         if let Some(undo) = undo {
             broker.half_messages.undo_finish(undo);
         }
-        refuse(&error.to_string())
+        resume_failed(&error.to_string())
     })
 }
 
-/// The op messages for one half message. There is one for each offset, because 4.9 reads only one
-/// offset from each.
+fn resume_failed(reason: &str) -> RequestError {
+    RequestError::system_error(format!(
+        "Put message back to {TRANS_HALF_TOPIC} failed: {reason}"
+    ))
+}
+
+/// The op messages for one half message. Each offset gets its own op message, because 4.9 reads
+/// only one offset per op message.
 struct OpMessagesForOneHalfMessage {
     bodies: SmallVec<[String; 2]>,
     properties: Cow<'static, str>,
@@ -329,8 +358,8 @@ impl OpMessagesForOneHalfMessage {
         }
     }
 
-    /// Op message for a half message that was copied. It names only the last copy, so that a late
-    /// response for the original still counts.
+    /// The op message for a half message that was copied. It names only the last copy, so that a
+    /// late decision for the original still takes effect.
     fn of_moved(half: &HalfMessage<'_>, check_times: i32) -> Self {
         let mut ops = Self::new(half, HalfMessageState::Moved, check_times);
         ops.bodies.truncate(1);

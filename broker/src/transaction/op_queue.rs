@@ -1,6 +1,6 @@
-//! Reads decisions about half messages from the op queue. An op message lies behind its half
-//! message in the log, so it is there for as long as that one is. Everything here may read from
-//! disk.
+//! Reads decisions about half messages from the op queue. An op message comes after its half
+//! message in the log, so it is retained at least as long as the half message. Everything here may
+//! read from disk.
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
@@ -38,24 +38,31 @@ pub(super) fn positions<'a>(
 }
 
 /// The offset of the first op message that can refer to this half message or a later one. A failed
-/// read only makes it lower.
+/// read can only make the result lower.
 pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
     let position_at = |topic, offset| {
         let units = store.query_consume_queue(topic, 0, offset, 1).ok()?;
         units.first().map(|(position, ..)| *position)
     };
+
     let mut low = store.min_offset(TRANS_OP_HALF_TOPIC, 0);
     let mut high = store.max_offset(TRANS_OP_HALF_TOPIC, 0);
     if half_offset >= store.max_offset(TRANS_HALF_TOPIC, 0) {
         return high;
     }
-    let half = position_at(TRANS_HALF_TOPIC, half_offset);
-    let Some(half) = half.filter(|_| half_offset >= store.min_offset(TRANS_HALF_TOPIC, 0)) else {
+
+    let Some(half_position) = position_at(TRANS_HALF_TOPIC, half_offset) else {
         return low;
     };
+    if half_offset < store.min_offset(TRANS_HALF_TOPIC, 0) {
+        return low;
+    }
+
+    // Binary search for the first op message that comes after the half message in the log.
     while low < high {
         let middle = low.midpoint(high);
-        if position_at(TRANS_OP_HALF_TOPIC, middle).is_some_and(|op| op < half) {
+        if position_at(TRANS_OP_HALF_TOPIC, middle).is_some_and(|position| position < half_position)
+        {
             low = middle + 1;
         } else {
             high = middle;
@@ -64,8 +71,8 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
     low
 }
 
-/// The state of a half message by the op queue. The search begins behind the message and ends at
-/// the decision, so only a transaction without one costs a walk to the end of the queue.
+/// The state of a half message according to the op queue. The search begins after the message and
+/// ends at its decision, so only an undecided transaction is searched to the end of the queue.
 ///
 /// # Errors
 ///
@@ -75,28 +82,35 @@ pub(super) fn logged_state(
     half: HalfMessageAndOriginalOffsets,
 ) -> Result<HalfMessageState, RequestError> {
     let store = &broker.store;
-    let unknown = || {
+    let unreadable = || {
         RequestError::new(
             response_code::SYSTEM_BUSY,
             "the decisions about old half messages cannot be read now",
         )
     };
-    let mut found = HalfMessageState::Open;
+
+    let mut last_state = HalfMessageState::Open;
     let ops = positions(
         store,
         TRANS_OP_HALF_TOPIC,
         first_op_after(store, half.queue_offset),
     );
-    // The table of half messages has the newest decisions.
-    for position in ops {
-        let position = position.map_err(|_| unknown())?;
+    for entry in ops {
+        let position = entry.map_err(|_| unreadable())?;
+        // Decisions that are not confirmed yet are in the table of half messages.
         if position >= store.confirm_offset() {
             break;
         }
-        let bytes = store.record_at_known(position).map_err(|_| unknown())?;
-        let bytes = bytes.filter(|_| broker.half_messages.is_loaded());
-        let bytes = bytes.ok_or_else(unknown)?;
-        let op = MessageRecordView::parse(&bytes).map_err(|_| unknown())?;
+
+        let Some(bytes) = store.record_at_known(position).map_err(|_| unreadable())? else {
+            return Err(unreadable());
+        };
+        // The table is unloaded when this broker stops being master.
+        if !broker.half_messages.is_loaded() {
+            return Err(unreadable());
+        }
+
+        let op = MessageRecordView::parse(&bytes).map_err(|_| unreadable())?;
         for (offset, state) in op_states(&op) {
             if state == HalfMessageState::Finished
                 && [half.queue_offset, half.original_queue_offset].contains(&offset)
@@ -104,9 +118,9 @@ pub(super) fn logged_state(
                 return Ok(state);
             }
             if offset == half.queue_offset {
-                found = state;
+                last_state = state;
             }
         }
     }
-    Ok(found)
+    Ok(last_state)
 }

@@ -1,11 +1,11 @@
-//! The work of a master for open transactions. One thread finds the open half messages, asks their
-//! producers for a decision (CHECK_TRANSACTION_STATE), and commits the offsets of half queue and op
-//! queue.
+//! Checks open transactions on a master. One thread finds the open half messages, asks their
+//! producers for a decision (CHECK_TRANSACTION_STATE), and commits the offsets of the half queue
+//! and the op queue.
 //!
 //! The thread reads a half message from the log only when its producer may have to be asked.
 //!
 //! A slave that acts for its master sends all open half messages to other masters ([`escape`]),
-//! which ask from there.
+//! which then check them.
 
 mod escape;
 mod rocksdb;
@@ -30,7 +30,7 @@ use protocol::header::CheckTransactionStateRequestHeader;
 use protocol::message::{MessageId, MessageRecord, MessageRecordView};
 use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
-use store::{PutError, ReadError};
+use store::{AppendResult, PutError, ReadError};
 
 use super::half_queue::{HalfMessageMoveReason, discard, is_of_deleted_topic, move_half_messages};
 use super::op_queue::{first_op_after, positions};
@@ -39,19 +39,20 @@ use crate::append::half_message::{
 };
 use crate::authorization::{Authorizer, Principal, published};
 
-/// The consumer group that commits the offsets of both queues.
+/// The consumer group that commits the offsets of the half queue and the op queue.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
-/// Interval in which the offsets are committed. After `kill -9`, the op messages of a few intervals
+/// Interval at which the offsets are committed. After `kill -9`, the op messages of a few intervals
 /// are read again.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// Limits for half messages that are checked and copied together: number and bytes.
+/// Maximum number of half messages that are checked and copied in one batch.
 const BATCH_MESSAGES: usize = 64;
+/// The size at which a batch of half messages is full.
 const BATCH_BYTES: usize = 1 << 20;
 /// If this many half messages follow an open one, it is copied to the end of the queue, so that the
 /// committed offsets can move past it.
 const MAX_BEHIND: i64 = 200_000;
-/// Largest number of remembered half messages that must not be checked before their own time.
-/// Further ones are read from the log in every round.
+/// Maximum number of half messages whose check immunity time is cached. Further ones are read from
+/// the log in every round.
 const MAX_IMMUNE: usize = 1 << 20;
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -62,23 +63,26 @@ const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
 /// producer is asked in the next round.
 const MAX_UNREAD: usize = 16 << 20;
 
-/// Limit for the wait until copies of half messages are on disk.
+/// How long to wait until copies of half messages are on disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The committed offsets pass a finished half message with this many calls of
-/// [`broker_core::transaction::HalfMessageTable::advance`].
+/// The number of calls of [`broker_core::transaction::HalfMessageTable::advance`] that it takes for
+/// the committed offsets to pass a finished half message.
 pub(crate) const ADVANCES_TO_PASS: usize = 3;
 
-/// Whether this part of the log has no half message that may be open, by the committed offset,
-/// which slaves know, too. If it has, a master copies the open ones to the end of the log.
+/// Whether this part of the log has no half message that may be open, judging by the committed
+/// offset, which slaves know too. If it has one, a master schedules copying the open ones to the
+/// end of the log.
 pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
     let committed = broker.metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
-    let first = broker
-        .store
-        .query_consume_queue(TRANS_HALF_TOPIC, 0, committed.unwrap_or(0), 1);
-    let Ok(first) = first else {
+    let Ok(entries) =
+        broker
+            .store
+            .query_consume_queue(TRANS_HALF_TOPIC, 0, committed.unwrap_or(0), 1)
+    else {
         return false;
     };
-    let is_free = first
+
+    let is_free = entries
         .first()
         .is_none_or(|(position, ..)| position.unsigned_abs() >= log.end);
     if !is_free && broker.node.is_master() {
@@ -106,7 +110,7 @@ struct TransactionCheckWorkerState {
     immune_half_messages: CheckImmunityByHalfOffset,
     /// When producers were last asked, on the monotonic clock.
     last_check_at: Duration,
-    /// On an acting master: no other master has taken a message in the last step.
+    /// On an acting master: whether the last step failed to send a half message to another master.
     is_remote_escape_failing: bool,
 }
 
@@ -131,7 +135,7 @@ impl Service for TransactionCheckWorker {
         }
     }
 
-    /// Another broker is now responsible for the half messages.
+    /// Invalidates the table, because another broker is now responsible for the half messages.
     fn finish(&mut self) {
         self.service.state.half_messages.invalidate();
     }
@@ -161,15 +165,18 @@ impl TransactionCheckService {
         self.state.half_messages.signal().is_stopped()
     }
 
-    fn step(&self, work: &mut TransactionCheckWorkerState) -> ServiceNextStepSchedule {
+    /// One step on a master: loads the table if necessary, checks the open transactions if a round
+    /// is due, serves retention, and commits the offsets.
+    fn step(&self, worker: &mut TransactionCheckWorkerState) -> ServiceNextStepSchedule {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
         if !self.state.state_log.is_writer() {
             // A slave may have handed the open transactions to another master.
             return ServiceNextStepSchedule::Retry(RETRY_AFTER);
         }
+
         if !table.is_loaded() {
-            work.immune_half_messages.clear();
+            worker.immune_half_messages.clear();
             // First wait until everything that was received from the previous master is in its
             // queues.
             let store = &self.state.store;
@@ -181,22 +188,25 @@ impl TransactionCheckService {
                 return ServiceNextStepSchedule::Retry(RETRY_AFTER);
             }
         }
-        let interval = self.state.node.config().transaction_check_interval;
-        let interval = Duration::from_millis(interval.unsigned_abs());
-        if clock.monotonic() >= work.last_check_at + interval {
-            work.last_check_at = clock.monotonic();
-            if let Err(error) = self.check_round(&mut work.immune_half_messages) {
-                tracing::warn!(%error, "producers are asked for open transactions in the next round");
+
+        let interval_ms = self.state.node.config().transaction_check_interval;
+        let interval = Duration::from_millis(interval_ms.unsigned_abs());
+        if clock.monotonic() >= worker.last_check_at + interval {
+            worker.last_check_at = clock.monotonic();
+            if let Err(error) = self.check_round(&mut worker.immune_half_messages) {
+                tracing::warn!(%error, "the check of open transactions failed; it is retried in the next round");
             }
         }
+
         if let Some(position) = table.take_release_request()
             && let Err(error) = self.release(position)
         {
             tracing::warn!(%error, "the oldest file of the commit log stays for now: it has open half messages");
         }
         self.advance();
-        let rest = (work.last_check_at + interval).saturating_sub(clock.monotonic());
-        ServiceNextStepSchedule::After(rest.min(ADVANCE_INTERVAL))
+
+        let until_next_round = (worker.last_check_at + interval).saturating_sub(clock.monotonic());
+        ServiceNextStepSchedule::After(until_next_round.min(ADVANCE_INTERVAL))
     }
 
     /// Reads the states of the half messages from the two queues. Returns false if that was
@@ -209,6 +219,7 @@ impl TransactionCheckService {
             ..
         } = &*self.state;
         let generation = half_messages.invalidate();
+
         let committed = |topic| {
             let min = store.min_offset(topic, 0);
             let max = store.max_offset(topic, 0);
@@ -219,39 +230,33 @@ impl TransactionCheckService {
                 .min(max)
                 .max(min)
         };
-        let begin = HalfAndOpConsumerOffsets {
+        let start_offsets = HalfAndOpConsumerOffsets {
             half: committed(TRANS_HALF_TOPIC),
             op: committed(TRANS_OP_HALF_TOPIC),
         };
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
-        let mut reading = HalfMessageTableLoader::new(begin, half_end);
-        // The two offsets are not committed together, and Apache's broker has its own rule.
-        let starts = half_messages
+        let mut loader = HalfMessageTableLoader::new(start_offsets, half_end);
+
+        // Start at the earliest op message that may matter: the two offsets are not committed
+        // together, and Apache's broker commits them by its own rule.
+        let escaped_starts = half_messages
             .escaped_offsets()
             .into_iter()
             .map(|range| range.start);
-        let first_op = first_op_after(store, starts.fold(begin.half, i64::min));
-        for bytes in positions(store, TRANS_OP_HALF_TOPIC, begin.op.min(first_op))
-            .take_while(|_| !self.is_stopped())
-            .map(|position| store.record_at_known(position?))
-        {
-            let Ok(bytes) = bytes else {
-                return false;
-            };
-            if let Some(bytes) = bytes
-                && let Ok(op) = MessageRecordView::parse(&bytes)
-            {
-                for (offset, half_state) in op_states(&op) {
-                    reading.op(offset, half_state);
-                }
-            }
+        let first_op = first_op_after(store, escaped_starts.fold(start_offsets.half, i64::min));
+        if !self.load_ops(&mut loader, start_offsets.op.min(first_op)) {
+            return false;
         }
+
         let escaped: Vec<i64> = half_messages
             .escaped_offsets()
             .into_iter()
-            .flat_map(|range| reading.finish_escaped(range))
+            .flat_map(|range| loader.finish_escaped(range))
             .collect();
-        // A table that must be read again is not published: it would wake the waiting decisions.
+
+        // Log the half messages that a slave has sent to other masters. If there are any, the table
+        // must be read again and is not published yet, because that would wake the waiting
+        // decisions.
         if !self.is_stopped() && self.state.state_log.is_writer() {
             match self.log_escaped(&escaped) {
                 Ok(()) if escaped.is_empty() => half_messages.forget_escaped(),
@@ -267,12 +272,36 @@ impl TransactionCheckService {
                 }
             }
         }
-        let is_read = !self.is_stopped() && half_messages.replace(reading, generation);
+
+        let is_read = !self.is_stopped() && half_messages.replace(loader, generation);
         if is_read {
             let open = half_messages.count(half_end);
-            tracing::debug!(open, from = begin.half, "read the half messages");
+            tracing::debug!(open, from = start_offsets.half, "read the half messages");
         }
         is_read
+    }
+
+    /// Feeds the op messages from this offset on into `loader`, until the service stops. Returns
+    /// false if a read has failed.
+    fn load_ops(&self, loader: &mut HalfMessageTableLoader, op_offset: i64) -> bool {
+        let store = &self.state.store;
+        for position in positions(store, TRANS_OP_HALF_TOPIC, op_offset) {
+            if self.is_stopped() {
+                break;
+            }
+            let Ok(record) = position.and_then(|position| store.record_at_known(position)) else {
+                return false;
+            };
+
+            if let Some(bytes) = record
+                && let Ok(op) = MessageRecordView::parse(&bytes)
+            {
+                for (offset, half_state) in op_states(&op) {
+                    loader.op(offset, half_state);
+                }
+            }
+        }
+        true
     }
 
     /// Appends op messages for half messages that a slave has sent to another master.
@@ -288,13 +317,14 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    /// Finishes an open half message if its topic was deleted, because a copy would lie behind the
-    /// deletion. Returns whether it was.
+    /// Finishes an open half message if its topic was deleted, because a copy would come after the
+    /// deletion in the log. Returns whether the topic was deleted.
     fn drop_if_deleted(&self, half: &HalfMessage<'_>, end: i64) -> Result<bool, PutError> {
         if !is_of_deleted_topic(&self.state, half) {
             return Ok(false);
         }
-        // The log may have refused the deletion so far.
+
+        // The deletion may not be in the log yet, if the log has rejected it so far.
         self.state.state_log.flush_metadata()?;
         let table = &self.state.half_messages;
         if let FinishHalfMessageOutcome::Now(undo) = table.finish(half.offset, end) {
@@ -307,16 +337,17 @@ impl TransactionCheckService {
         Ok(true)
     }
 
-    /// Copies the open half messages before this position to the end of the log, and moves the
-    /// committed offsets behind them, so that retention goes on.
+    /// Copies the open half messages before this position to the end of the log, and advances the
+    /// committed offsets past them, so that retention can continue.
     fn release(&self, position: u64) -> Result<(), PutError> {
         let store = &self.state.store;
         let table = &self.state.half_messages;
         let end = store.max_offset(TRANS_HALF_TOPIC, 0);
+
         let mut batch = HalfMessageRequeueBatch::default();
-        let mut from = 0;
-        while let Some(offset) = table.open(from, end, 1).pop() {
-            from = offset + 1;
+        let mut next_offset = 0;
+        while let Some(offset) = table.open(next_offset, end, 1).pop() {
+            next_offset = offset + 1;
             let Some(bytes) = self.open_half_message(offset, end) else {
                 continue;
             };
@@ -331,27 +362,30 @@ impl TransactionCheckService {
             }
         }
         self.execute_batch(&batch)?;
+
         if store.wait_flushed(store.appended_offset(), FLUSH_TIMEOUT) {
             (0..ADVANCES_TO_PASS).for_each(|_| self.advance());
         }
         if can_release(&self.state, &(0..position)) {
             store.delete_expired_now();
         }
-        // If that has asked again, the next round of retention is soon enough.
+
+        // Drop the request that `can_release` may have made: the next round of retention is soon
+        // enough.
         table.take_release_request();
         Ok(())
     }
 
-    /// Reads an open half message. One that is gone from the log is not open any more. One that
-    /// cannot be read now stays open for the next round.
+    /// Reads an open half message. If the message is gone from the log, it is no longer open. If it
+    /// cannot be read now, it stays open for the next round.
     fn open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
         let bytes = self.half_message_at(offset).ok()?;
         if bytes.is_none() {
-            let gone = HalfMessageAndOriginalOffsets {
+            let offsets = HalfMessageAndOriginalOffsets {
                 queue_offset: offset,
                 original_queue_offset: offset,
             };
-            self.state.half_messages.mark_moved(gone, end);
+            self.state.half_messages.mark_moved(offsets, end);
             tracing::warn!(offset, "an open half message is gone from the log");
         }
         bytes
@@ -362,10 +396,10 @@ impl TransactionCheckService {
         &self,
         batch: &mut HalfMessageRequeueBatch,
         bytes: Bytes,
-        to: HalfMessageMoveReason,
+        reason: HalfMessageMoveReason,
     ) -> Result<(), PutError> {
         batch.bytes += bytes.len();
-        batch.records_with_reason.push((bytes, to));
+        batch.records_with_reason.push((bytes, reason));
         if batch.records_with_reason.len() == BATCH_MESSAGES || batch.bytes >= BATCH_BYTES {
             self.execute_batch(&std::mem::take(batch))?;
         }
@@ -380,9 +414,9 @@ impl TransactionCheckService {
             half_queue: store.max_offset(TRANS_HALF_TOPIC, 0),
             commit_log: store.appended_offset(),
         };
-        let safe = store.flushed_offset().min(store.confirm_offset());
+        let durable_offset = store.flushed_offset().min(store.confirm_offset());
         if let Some(HalfAndOpConsumerOffsets { half, op }) =
-            self.state.half_messages.advance(ends, safe)
+            self.state.half_messages.advance(ends, durable_offset)
         {
             let offsets = &self.state.metadata.offsets;
             offsets.commit(GROUP, TRANS_HALF_TOPIC, 0, half);
@@ -392,7 +426,7 @@ impl TransactionCheckService {
 
     /// Checks all half messages that are open at the start of the round, up to the first that is
     /// too new.
-    fn check_round(&self, immune: &mut CheckImmunityByHalfOffset) -> Result<(), PutError> {
+    fn check_round(&self, immunities: &mut CheckImmunityByHalfOffset) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
         let round = TransactionCheckParams {
@@ -401,24 +435,30 @@ impl TransactionCheckService {
             max_check_times: config.transaction_check_max,
             file_reserved_ms: i64::from(config.file_reserved_time).saturating_mul(3_600_000),
         };
+
         let end = store.max_offset(TRANS_HALF_TOPIC, 0);
-        let mut from = 0;
+        let mut next_offset = 0;
         let mut batch = HalfMessageRequeueBatch::default();
         'round: loop {
-            let offsets = self.state.half_messages.open(from, end, BATCH_MESSAGES);
+            let offsets = self
+                .state
+                .half_messages
+                .open(next_offset, end, BATCH_MESSAGES);
             let Some(last) = offsets.last() else { break };
-            from = last + 1;
+            next_offset = last + 1;
+
             for offset in offsets {
                 if self.is_stopped() {
                     return Ok(());
                 }
-                if let Some(known) = immune.get(&offset)
-                    && round.now_ms < known.until_ms
-                    && !self.is_left_behind(offset, known.half_message_phy_offset, end)
+                if let Some(immunity) = immunities.get(&offset)
+                    && round.now_ms < immunity.until_ms
+                    && !self.is_left_behind(offset, immunity.half_message_phy_offset, end)
                 {
                     continue;
                 }
-                immune.remove(&offset);
+                immunities.remove(&offset);
+
                 let Some(bytes) = self.open_half_message(offset, end) else {
                     continue;
                 };
@@ -428,24 +468,25 @@ impl TransactionCheckService {
                 if self.drop_if_deleted(&half, end)? {
                     continue;
                 }
+
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
-                let to = match half.examine(&round) {
+                let reason = match half.examine(&round) {
                     TransactionCheckAction::EndRound => break 'round,
                     TransactionCheckAction::GiveUp => HalfMessageMoveReason::GiveUp,
-                    TransactionCheckAction::Check(times)
-                        if matches!(self.producer(&half, times), ProducerAvailability::Busy) =>
-                    {
-                        break 'round;
+                    TransactionCheckAction::Check(times) => {
+                        if matches!(self.producer(&half, times), ProducerAvailability::Busy) {
+                            break 'round;
+                        }
+                        HalfMessageMoveReason::Check(times)
                     }
-                    TransactionCheckAction::Check(times) => HalfMessageMoveReason::Check(times),
                     TransactionCheckAction::Wait(_)
                         if self.is_left_behind(offset, phy_offset, end) =>
                     {
                         HalfMessageMoveReason::Forward
                     }
                     TransactionCheckAction::Wait(until_ms) => {
-                        if immune.len() < MAX_IMMUNE {
-                            immune.insert(
+                        if immunities.len() < MAX_IMMUNE {
+                            immunities.insert(
                                 offset,
                                 TransactionCheckImmunity {
                                     until_ms,
@@ -456,7 +497,7 @@ impl TransactionCheckService {
                         continue;
                     }
                 };
-                self.add_move(&mut batch, bytes, to)?;
+                self.add_move(&mut batch, bytes, reason)?;
             }
         }
         self.execute_batch(&batch)
@@ -479,9 +520,9 @@ impl TransactionCheckService {
         let store = &self.state.store;
         let oldest = store.min_phy_offset();
         let newest = store.confirm_offset();
-        let log = newest.saturating_sub(oldest);
+        let log_bytes = newest.saturating_sub(oldest);
         end - offset > MAX_BEHIND
-            || (log > 2 * store.segment_size() && phy_offset < oldest + log / 2)
+            || (log_bytes > 2 * store.segment_size() && phy_offset < oldest + log_bytes / 2)
     }
 
     /// Appends the copies, waits until they are in their queues, and asks the producers.
@@ -491,12 +532,14 @@ impl TransactionCheckService {
         let moves: Vec<(HalfMessage<'_>, HalfMessageMoveReason)> = batch
             .records_with_reason
             .iter()
-            .filter_map(|(bytes, to)| Some((HalfMessage::parse(bytes)?, *to)))
+            .filter_map(|(bytes, reason)| Some((HalfMessage::parse(bytes)?, *reason)))
             .filter(|(half, _)| table.mark_moved(half.offset, end))
             .collect();
         self.carry_out_moves(&moves)
     }
 
+    /// Copies half messages that are already marked as moved, and asks their producers. Those that
+    /// cannot be copied are reopened.
     fn carry_out_moves(
         &self,
         moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
@@ -504,6 +547,7 @@ impl TransactionCheckService {
         if moves.is_empty() {
             return Ok(());
         }
+
         let epoch = self.state.pending_send_acks.epoch();
         let appended = match move_half_messages(&self.state, moves) {
             Ok(appended) => appended,
@@ -512,19 +556,7 @@ impl TransactionCheckService {
                 | PutError::TopicTooLong(_)
                 | PutError::PropertiesTooLong(_)),
             ) => {
-                if let [(half, to)] = moves {
-                    self.cannot_be_copied(half, *to, &error);
-                } else {
-                    // At least one of them can never be copied. Try each one separately.
-                    for (at, one) in moves.iter().enumerate() {
-                        let done = self.carry_out_moves(std::slice::from_ref(one));
-                        if done.is_err() {
-                            self.reopen(&moves[at + 1..]);
-                            return done;
-                        }
-                    }
-                }
-                return Ok(());
+                return self.handle_oversized_moves(moves, &error);
             }
             Err(error) => {
                 self.reopen(moves);
@@ -534,21 +566,53 @@ impl TransactionCheckService {
         if !self.state.wait_written(appended.end_phy_offset, epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
-        let mut asked = 0;
-        for (at, (half, to)) in moves.iter().enumerate() {
-            match to {
+
+        self.ask_producers(moves, &appended);
+        Ok(())
+    }
+
+    /// Handles a batch in which at least one half message is too large to be copied, by trying each
+    /// message separately.
+    fn handle_oversized_moves(
+        &self,
+        moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
+        error: &PutError,
+    ) -> Result<(), PutError> {
+        if let [(half, reason)] = moves {
+            self.cannot_be_copied(half, *reason, error);
+            return Ok(());
+        }
+
+        for (index, single_move) in moves.iter().enumerate() {
+            self.carry_out_moves(std::slice::from_ref(single_move))
+                .inspect_err(|_| self.reopen(&moves[index + 1..]))?;
+        }
+        Ok(())
+    }
+
+    /// Sends a check request for each copy that was made for a check, and logs the half messages
+    /// that were given up. Then pauses, so that the producers can keep up.
+    fn ask_producers(
+        &self,
+        moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
+        appended: &AppendResult,
+    ) {
+        let mut request_count = 0;
+        for (index, (half, reason)) in moves.iter().enumerate() {
+            match reason {
                 HalfMessageMoveReason::Check(times) => {
-                    let Some(copy) = appended.records.get(at) else {
+                    let Some(copy) = appended.records.get(index) else {
                         continue;
                     };
-                    let place = HalfMessagePosition {
+                    let position = HalfMessagePosition {
                         queue_offset: copy.queue_offset,
                         phy_offset: i64::try_from(copy.phy_offset).unwrap_or(i64::MAX),
                         store_timestamp: appended.store_timestamp,
                         store_host: self.state.node.store_host(),
                     };
                     let properties = half.copied_properties(Some(*times));
-                    asked += u32::from(self.send_check_request(half, *times, &place, &properties));
+                    let is_sent = self.send_check_request(half, *times, &position, &properties);
+                    request_count += u32::from(is_sent);
                 }
                 HalfMessageMoveReason::GiveUp => {
                     tracing::warn!(
@@ -561,13 +625,11 @@ impl TransactionCheckService {
                 HalfMessageMoveReason::Forward => {}
             }
         }
-        if asked > 0 {
-            self.state
-                .half_messages
-                .signal()
-                .sleep(PAUSE_PER_CHECK * asked);
+
+        if request_count > 0 {
+            let signal = self.state.half_messages.signal();
+            signal.sleep(PAUSE_PER_CHECK * request_count);
         }
-        Ok(())
     }
 
     fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageMoveReason)]) {
@@ -582,32 +644,33 @@ impl TransactionCheckService {
     fn cannot_be_copied(
         &self,
         half: &HalfMessage<'_>,
-        to: HalfMessageMoveReason,
+        reason: HalfMessageMoveReason,
         error: &PutError,
     ) {
         tracing::warn!(topic = half.real_topic, offset = half.offset.queue_offset, %error, "a half message cannot be copied");
-        if to == HalfMessageMoveReason::GiveUp {
+        if reason == HalfMessageMoveReason::GiveUp {
             return;
         }
+
         self.state.half_messages.reopen(half.offset);
         let record = &half.record;
-        let place = HalfMessagePosition {
+        let position = HalfMessagePosition {
             queue_offset: record.queue_offset,
             phy_offset: record.physical_offset,
             store_timestamp: record.store_timestamp,
             store_host: record.store_host,
         };
-        let round = half.check_times().saturating_add(1);
-        self.send_check_request(half, round, &place, record.properties);
+        let check_times = half.check_times().saturating_add(1);
+        self.send_check_request(half, check_times, &position, record.properties);
     }
 
-    /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. Returns false if none was
-    /// asked. The check still counts then, as in upstream.
+    /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. Returns false if no
+    /// producer was asked; the attempt still adds to the number of checks, as in upstream.
     fn send_check_request(
         &self,
         half: &HalfMessage<'_>,
         times: i32,
-        place: &HalfMessagePosition,
+        position: &HalfMessagePosition,
         properties: &[u8],
     ) -> bool {
         if self.state.half_messages.is_finished(half.offset) {
@@ -620,18 +683,19 @@ impl TransactionCheckService {
             );
             return false;
         };
+
         let half_message = &half.record;
         // Send the message under its real topic, as the producer sent it.
         let record = MessageRecord {
             queue_id: half.queue_id,
             flag: half_message.flag,
-            queue_offset: place.queue_offset,
-            physical_offset: place.phy_offset,
+            queue_offset: position.queue_offset,
+            physical_offset: position.phy_offset,
             sys_flag: half_message.sys_flag,
             born_timestamp: half_message.born_timestamp,
             born_host: half_message.born_host,
-            store_timestamp: place.store_timestamp,
-            store_host: place.store_host,
+            store_timestamp: position.store_timestamp,
+            store_host: position.store_host,
             reconsume_times: half_message.reconsume_times,
             prepared_transaction_offset: 0,
             body: half_message.body,
@@ -643,19 +707,22 @@ impl TransactionCheckService {
             tracing::warn!(%error, "a half message cannot be sent to its producer");
             return false;
         }
+
         let connection = match producer {
             ProducerChannel::Remoting(connection) => connection,
             ProducerChannel::Grpc(session) => return session.check_transaction(&body),
         };
+
+        // Remoting producers get the position of the half message in a header.
         let unique_key = half.unique_key().map(str::to_owned);
         let id = MessageId {
-            host: place.store_host,
-            phy_offset: place.phy_offset,
+            host: position.store_host,
+            phy_offset: position.phy_offset,
         };
         let header = CheckTransactionStateRequestHeader {
             topic: Some(TRANS_HALF_TOPIC.to_owned()),
-            tran_state_table_offset: place.queue_offset,
-            commit_log_offset: place.phy_offset,
+            tran_state_table_offset: position.queue_offset,
+            commit_log_offset: position.phy_offset,
             msg_id: unique_key.clone(),
             transaction_id: unique_key,
             offset_msg_id: Some(id.to_string()),
@@ -668,13 +735,16 @@ impl TransactionCheckService {
         )
     }
 
-    /// Chooses the producer to ask. Each check asks the next one of the group, because some may not
-    /// be able to answer, for example a producer of normal messages with the same group name.
+    /// Chooses the producer to ask. Each check asks the next producer of the group, because some
+    /// may not be able to answer, for example a producer of normal messages with the same group
+    /// name.
     fn producer(&self, half: &HalfMessage<'_>, times: i32) -> ProducerAvailability {
         let clients = &self.state.clients;
-        let turn = half.offset.original_queue_offset.wrapping_add(times.into());
-        let turn = usize::try_from(turn).unwrap_or(0);
-        // Anybody can join a producer group, and the question contains the message.
+        let rotation = half.offset.original_queue_offset.wrapping_add(times.into());
+        let turn = usize::try_from(rotation).unwrap_or(0);
+
+        // Only authorized producers are asked: anybody can join a producer group, and the check
+        // request contains the message.
         let authorizer = Authorizer::of(&self.state);
         let members = clients
             .producers
@@ -682,20 +752,25 @@ impl TransactionCheckService {
                 let producer = Principal::of_client(authorizer.as_ref(), member);
                 producer.may(request_code::END_TRANSACTION, published(half.real_topic))
             });
-        let mut found = ProducerAvailability::Absent;
+
+        let mut availability = ProducerAvailability::Absent;
         for id in members {
             if let Some(session) = clients.connections.session(id) {
                 return ProducerAvailability::Ready(ProducerChannel::Grpc(session));
             }
-            match clients.connections.get(id).filter(|one| one.is_open()) {
-                Some(one) if one.unsent_bytes() < MAX_UNREAD => {
-                    return ProducerAvailability::Ready(ProducerChannel::Remoting(one));
+            match clients
+                .connections
+                .get(id)
+                .filter(|connection| connection.is_open())
+            {
+                Some(connection) if connection.unsent_bytes() < MAX_UNREAD => {
+                    return ProducerAvailability::Ready(ProducerChannel::Remoting(connection));
                 }
-                Some(_) => found = ProducerAvailability::Busy,
+                Some(_) => availability = ProducerAvailability::Busy,
                 None => {}
             }
         }
-        found
+        availability
     }
 }
 
@@ -706,7 +781,7 @@ struct HalfMessageRequeueBatch {
     bytes: usize,
 }
 
-/// The place of the copy that the producer is asked about.
+/// The position of the half message or copy that the producer is asked about.
 struct HalfMessagePosition {
     queue_offset: i64,
     phy_offset: i64,

@@ -1,5 +1,5 @@
-//! Senders that note their acknowledged messages, and the check that these messages are still
-//! there.
+//! Senders that record their acknowledged messages, and the check that these messages are still
+//! stored.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 pub(crate) const TOPIC: &str = "LoadTest";
 pub(crate) const QUEUES: i32 = 4;
-/// Background load gives a call up after this time, and tries another member. No test may depend on
-/// a response within it.
+/// The timeout of a call of the background load, after which it tries another member. No test may
+/// depend on a response within this time.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(4);
 /// Pause of a sender after a failed call.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -27,7 +27,7 @@ const BATCH: i32 = 32;
 pub(crate) type QueuePosition = (i32, i64);
 /// The bodies of acknowledged messages, each with the queue and offset from its response.
 pub(crate) type AcknowledgedMessages = BTreeMap<String, QueuePosition>;
-/// Bodies that were found, by place.
+/// The bodies that were read from a broker, by queue position.
 pub(crate) type FoundMessages = BTreeMap<QueuePosition, String>;
 
 /// A message without a queue id, so that the broker chooses one.
@@ -44,7 +44,7 @@ pub(crate) fn message(body: &str) -> RemotingCommand {
         .with_body(body.as_bytes().to_vec())
 }
 
-/// The place of the message according to this response; `None` if it was not acknowledged.
+/// Returns the queue position from a send response, or `None` if the message was not acknowledged.
 pub(crate) fn place(response: &RemotingCommand) -> Option<QueuePosition> {
     let field = |name: &str| response.ext(name).unwrap().parse::<i64>().unwrap();
     (response.code == response_code::SUCCESS)
@@ -137,7 +137,7 @@ async fn send_on(addresses: Vec<String>, sender: u64, seen: Arc<LoadState>) {
     }
 }
 
-/// Reads every message of the topic that this broker shows.
+/// Reads every message of the topic that is visible on this broker.
 pub(crate) async fn read_all(address: &str) -> FoundMessages {
     let admin = harness::admin_client("");
     let mut found = FoundMessages::new();
@@ -163,7 +163,7 @@ pub(crate) async fn read_all(address: &str) -> FoundMessages {
     found
 }
 
-/// Checks that every acknowledged message is at its place.
+/// Checks that every acknowledged message is at the queue position from its response.
 pub(crate) fn check(who: &str, acknowledged: &AcknowledgedMessages, found: &FoundMessages) {
     let missing: Vec<_> = acknowledged
         .iter()

@@ -1,4 +1,4 @@
-//! Oneway sends, whose producer never learns of a refusal.
+//! Helpers for oneway sends, whose producer never learns of a rejection.
 
 use harness::{RecordingClient, eventually};
 use protocol::request_code;

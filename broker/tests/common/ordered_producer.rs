@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::common::load::{message, read_all};
 
-/// Sends that are on their way at the same time.
+/// The number of sends that are in flight at the same time.
 const WINDOW: usize = 8;
 
 pub(crate) fn numbered(number: usize) -> RemotingCommand {
@@ -40,7 +40,7 @@ impl OrderedProducer {
         }
     }
 
-    /// Waits for further responses, and for at least this long.
+    /// Keeps sending until further responses have arrived and at least `time` has passed.
     pub(crate) async fn go_on(&self, time: Duration) {
         let target = self.count.load(Ordering::Relaxed) + 50;
         let began = Instant::now();
@@ -72,7 +72,7 @@ async fn produce(address: String, count: Arc<AtomicUsize>, stop: Arc<AtomicBool>
     let mut open = VecDeque::new();
     for number in 1.. {
         if !stop.load(Ordering::Relaxed) {
-            // It is sent when it is first polled.
+            // The request is sent when its future is first polled.
             let mut response = Box::pin(maybe_done(connection.invoke(numbered(number), TIMEOUT)));
             response.as_mut().now_or_never();
             open.push_back((number, response));

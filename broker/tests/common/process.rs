@@ -14,12 +14,13 @@ const LOG_LINES: usize = 60;
 pub(crate) struct BrokerProcess(pub(crate) Child, Arc<Mutex<VecDeque<String>>>);
 
 impl BrokerProcess {
-    /// Starts `mqbroker` and waits for its line after the start.
+    /// Starts `mqbroker` and waits for the line that it prints when it has started.
     pub(crate) fn start(conf: &Path) -> Self {
         Self::start_with(Command::new(env!("CARGO_BIN_EXE_mqbroker")), conf)
     }
 
-    /// The same with a command that becomes `mqbroker`, and passes its arguments on.
+    /// Like [`Self::start`], with a wrapper command that executes `mqbroker` and passes its
+    /// arguments on.
     pub(crate) fn start_with(mut command: Command, conf: &Path) -> Self {
         let mut child = command
             .arg("-c")
@@ -63,7 +64,7 @@ impl BrokerProcess {
         process
     }
 
-    /// Kills it with SIGKILL.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(self) {
         drop(self);
     }

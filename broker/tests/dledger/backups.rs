@@ -21,7 +21,8 @@ fn now_ms() -> i64 {
     i64::try_from(now.unwrap().as_millis()).unwrap()
 }
 
-/// Backs up a member until its backup has everything that was acknowledged before. Returns this.
+/// Backs up a member until the backup has all messages that were acknowledged before the call.
+/// Returns these messages.
 async fn back_up(
     cluster: &DLedgerCluster,
     load: &LoadGenerator,
@@ -41,7 +42,7 @@ async fn back_up(
     acknowledged
 }
 
-/// The members that a member knows, and those of them that vote.
+/// Returns how many members and how many voters the member `at` knows.
 async fn members(cluster: &DLedgerCluster, at: usize) -> (usize, usize) {
     let status = cluster.status(at).await.unwrap();
     let voters = status.members.iter().filter(|member| member.voter);
@@ -61,7 +62,8 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     old.all_sure().await;
     load.acknowledged(50).await;
 
-    // A group that was deleted with its offsets and created again is in the log twice.
+    // A consumer group that is deleted with its offsets and then recreated appears twice in the
+    // log.
     let leader = old.leader(|_| true).await;
     let address = old.nodes[leader].address.clone();
     let group = SubscriptionGroupConfig::new(GROUP);
@@ -111,7 +113,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     assert!(second.len() > first.len());
     load.acknowledged(50).await;
     load.stop().await;
-    // The last backup is made when the broker has ended.
+    // The last backup is made after the broker has stopped.
     let end = old.status(leader).await.unwrap().last_offset as u64;
     old.nodes[leader].signal(Signal::TERM);
     old.nodes[leader].wait();
@@ -166,8 +168,8 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
         .await;
     }
 
-    // This member is restored once more, from a backup of the old group that has more. The new
-    // group has other messages in this place.
+    // Restore this member again, from a later backup of the old group. The new group has different
+    // messages at the positions that this backup adds.
     let again = (leader + 1) % 3;
     let node = &mut new.nodes[again];
     node.kill();

@@ -1,10 +1,10 @@
 //! Groups that begin with the converted store of a DLedger group of Apache RocketMQ.
 //!
-//! Three Java brokers wrote each fixture, into log files of 64 KiB. The first leader took messages
-//! and batches, then a batch of 120 without its followers, and was killed. The second leader took
-//! more of them, offsets and delayed messages, and then one message without a follower. It was
-//! stopped, or killed (5.3.3). `acknowledged.txt` has topic, queue, offset, message id and key of
-//! each message that was answered with success, except for the delayed ones.
+//! Three Java brokers wrote each fixture, into log files of 64 KiB. The first leader stored
+//! messages and batches, then a batch of 120 that its followers did not get, and was killed. The
+//! second leader stored more messages and batches, offsets and delayed messages, and then one
+//! message without a follower. It was stopped, or killed (5.3.3). `acknowledged.txt` lists topic,
+//! queue, offset, message id and key of each acknowledged message, except for the delayed ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -52,7 +52,8 @@ impl JavaGroup {
     }
 }
 
-/// Gives the member with the same id this store. Returns its number.
+/// Converts this Java store into the store of the member with the same id. Returns the index of
+/// that member.
 fn convert(java: &JavaDLedgerPaths, cluster: &DLedgerCluster) -> usize {
     let at = cluster.nodes.iter().position(|n| n.name == java.self_id);
     let store = JavaDLedgerStore::open(java.clone()).unwrap();
@@ -169,7 +170,7 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
     }
 }
 
-/// One member gets the converted store, and the others copy it. Then that member is lost.
+/// Converts the store for one member and lets the others replicate it. Then that member is lost.
 async fn take_over(version: &str, deleted_files: i64, delayed: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let java = JavaGroup::unpack(version, dir.path());

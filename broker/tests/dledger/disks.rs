@@ -121,8 +121,8 @@ async fn a_disk_fails(leads: bool, faults: DiskFaults) {
     cluster.end().await;
 }
 
-/// The disk accepts nothing for a while. The others must continue, and the member must not become
-/// leader meanwhile. Afterwards it takes part again.
+/// Blocks the disk of one member for a while. The others must continue, and the member must not
+/// become leader meanwhile. Afterwards it takes part again.
 async fn a_disk_takes_nothing_for_a_while(leads: bool, faults: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, disk, sick) = group(dir.path(), leads).await;
@@ -223,7 +223,7 @@ async fn a_leader_whose_writes_hang_makes_room_for_another_until_they_return() {
     a_disk_takes_nothing_for_a_while(true, write(DiskFault::Hangs)).await;
 }
 
-/// The group's own thread hangs here, so the member cannot react itself.
+/// The Raft thread itself hangs in this test, so the member cannot step down on its own.
 #[apply(simulated_test!)]
 async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on() {
     let dir = tempfile::tempdir().unwrap();
@@ -234,7 +234,7 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
     cluster.known_as_master(0).await;
     disk.set(write(DiskFault::Hangs));
 
-    // The thread itself writes this entry, before any other thread could.
+    // The Raft thread writes this membership entry itself, before any other thread could.
     let address = &cluster.nodes[0].address;
     let asked = cluster
         .admin

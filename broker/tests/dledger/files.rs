@@ -6,8 +6,8 @@ use harness::{apply, eventually, simulated_test};
 
 use crate::group::DLedgerCluster;
 
-/// Keys that must differ, because three members run on one machine. Of a duplicate key the last
-/// value counts.
+/// Keys that the test overrides, because three members run on one machine. If a key occurs twice in
+/// a file, the last value takes effect.
 const OF_THIS_MACHINE: [&str; 9] = [
     "namesrvAddr",
     "brokerIP1",
@@ -17,7 +17,7 @@ const OF_THIS_MACHINE: [&str; 9] = [
     "storePathRootDir",
     "mappedFileSizeCommitLog",
     "dLegerPeers",
-    // This one is set so that the test can read from each member.
+    // This key is set so that the test can read from each member.
     "slaveReadEnable",
 ];
 
@@ -26,7 +26,7 @@ async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;
 
-    // A simulation has a working directory of its own.
+    // Use an absolute path, because a simulated test has its own working directory.
     let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     for node in &mut cluster.nodes {
         let file = format!(

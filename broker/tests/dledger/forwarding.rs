@@ -29,7 +29,7 @@ fn client(cluster: &DLedgerCluster, at: usize) -> RecordingClient {
     RecordingClient::new(cluster.nodes[at].address.parse().unwrap())
 }
 
-/// Repeats a request while it is refused for want of a master.
+/// Repeats a request for as long as it is rejected because there is no master.
 async fn served(client: &RecordingClient, request: RemotingCommand) -> RemotingCommand {
     let response = eventually("a master", async || {
         let response = client.send(request.clone()).await;
@@ -45,7 +45,8 @@ fn heartbeat(client_id: &str, groups: &str) -> RemotingCommand {
     RemotingCommand::request(code::HEART_BEAT).with_body(body)
 }
 
-/// Whether the client has the lock of queue 0 afterwards.
+/// Sends a lock or unlock request, and returns whether the client holds the lock of queue 0
+/// afterwards.
 async fn lock(at: &RecordingClient, code: i32, group: &str, client_id: &str) -> bool {
     let queue = format!(r#"{{"brokerName":"group","queueId":0,"topic":"{TOPIC}"}}"#);
     let body =
@@ -71,7 +72,7 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
         }
     });
 
-    // Away from the producer's member, between two others, and back.
+    // Move the leadership away from the producer's member, then between the two others, and back.
     for next in [first + 1, first + 2, first].map(|at| at % 3) {
         producer.go_on(Duration::ZERO).await;
         eventually("the transfer", async || {
@@ -93,7 +94,8 @@ async fn planned_changes_cost_no_send_and_keep_the_order_and_a_master_in_the_rou
     let name = cluster.nodes[first].name.clone();
     let last = cluster.leader(|s| s.self_id != name).await;
 
-    // It stays for longer than `shutdownDrainMs`, because it is used.
+    // The stopping member stays up for longer than `shutdownDrainMs`, because it still forwards
+    // sends.
     producer.go_on(Duration::from_millis(2_500)).await;
     producer.check(&cluster.nodes[last].address).await;
     stop.store(true, Ordering::Relaxed);
@@ -113,7 +115,7 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     let producers = r#""producerDataSet":[{"groupName":"P"}]"#;
     served(&follower, heartbeat("p", producers)).await;
 
-    // The master sees the client's address, whatever the client says.
+    // The master sees the client's real address, even if the request claims another one.
     let sent = served(
         &follower,
         numbered(1).with_ext("principalAddress", "10.1.2.3:4"),
@@ -127,7 +129,7 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     let connection = follower.remoting.connection(at_follower).await.unwrap();
     assert_eq!(messages[0].born_host, connection.local());
 
-    // Its requests come back.
+    // The master's requests to the client, such as transaction checks, are relayed by the follower.
     served(&follower, half_message("open")).await;
     follower.until_asked(code::CHECK_TRANSACTION_STATE, 1).await;
     let question = &follower.asked(code::CHECK_TRANSACTION_STATE)[0];
@@ -146,7 +148,7 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     .await;
     assert_eq!(follower.asked(code::PUSH_REPLY_MESSAGE_TO_CLIENT).len(), 1);
 
-    // A consumer of which the master has had no heartbeat commits with its pull.
+    // A consumer commits its offset with a pull, although the master has had no heartbeat from it.
     let subscriptions = format!(r#""subscriptionDataSet":[{{"topic":"{TOPIC}","subString":"*"}}]"#);
     let consumers = format!(r#""consumerDataSet":[{{"groupName":"G",{subscriptions}}}]"#);
     master.create_group("G").await;
@@ -194,7 +196,7 @@ async fn pulls_that_wait_at_a_master_are_answered_when_it_is_replaced_or_dies() 
     let address = cluster.nodes[first].address.clone();
     let connection = consumer.connection(&address).await.unwrap();
     for is_killed in [false, true] {
-        // It would wait for longer than the test.
+        // Unless it is released, this pull waits for longer than the test runs.
         let pull = connection.invoke(pull_request("G", TOPIC, 0, 1, "*", 120_000), TIMEOUT);
         let change = async {
             let behind = request(code::GET_CONSUMER_LIST_BY_GROUP, &[("consumerGroup", "G")]);
@@ -269,7 +271,7 @@ async fn locks_outlive_masters_and_only_consumers_without_locks_are_made_to_reba
     assert!(!lock(master, code::LOCK_BATCH_MQ, "ordered", "b").await);
     assert!(lock(master, code::LOCK_BATCH_MQ, "released", "b").await);
 
-    // From the log alone.
+    // After all members have restarted, the locks are restored from the log alone.
     for node in &mut cluster.nodes {
         node.kill();
         node.start();
@@ -281,8 +283,8 @@ async fn locks_outlive_masters_and_only_consumers_without_locks_are_made_to_reba
     cluster.end().await;
 }
 
-/// The operator lends the Service of a member that is away. A connection that is made meanwhile
-/// stays with the other member, also when the first one has become master.
+/// While a member is down, the operator points its Service at another member. A connection that is
+/// opened meanwhile stays with that other member, even after the first one has become master.
 #[apply(simulated_test!)]
 async fn the_master_knows_a_consumer_whose_connection_to_it_ends_at_a_follower() {
     let dir = tempfile::tempdir().unwrap();
@@ -317,12 +319,12 @@ async fn the_master_knows_a_consumer_whose_connection_to_it_ends_at_a_follower()
         served(connection, leave.clone()).await;
     }
 
-    // These requests keep the link open.
+    // These requests keep the follower's link to the master open.
     eventually("the master to forget it", async || !is_listed().await).await;
     cluster.end().await;
 }
 
-/// Go's client would take the refusal for a success, and drop the message.
+/// The Go client would mistake an error response for a success, and drop the message.
 #[apply(simulated_test!)]
 async fn a_send_back_that_fails_through_a_follower_gets_no_response() {
     let dir = tempfile::tempdir().unwrap();
@@ -354,7 +356,7 @@ async fn forwarded_oneway_sends_wait_for_a_quota_also_after_their_producer_has_l
 
     let producer = RemotingClient::default();
     send_oneway(&producer, follower, 200, 0).await;
-    // The response shows that the follower has read all of them.
+    // The response to this request shows that the follower has read all the oneway sends.
     let status = RemotingCommand::request(code::DLEDGER_STATUS);
     producer.invoke(follower, status, TIMEOUT).await.unwrap();
     drop(producer);
@@ -370,7 +372,7 @@ async fn forwarded_oneway_sends_that_find_no_room_slow_their_producer() {
     set_quota(&client(&cluster, leader), 5).await;
     let follower = &cluster.nodes[(leader + 1) % 3].address;
 
-    // Twice as many bytes as may wait at the master.
+    // Send twice as many bytes as may wait at the master.
     let producer = RemotingClient::default();
     send_oneway(&producer, follower, 80, 100 << 10).await;
 

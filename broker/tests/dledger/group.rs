@@ -149,8 +149,8 @@ impl DLedgerCluster {
         LoadGenerator::start(&addresses, SENDERS)
     }
 
-    /// Waits until this member shows all committed messages. A follower learns the commit index
-    /// with the next heartbeat.
+    /// Waits until all committed messages are visible on this member. A follower learns the commit
+    /// index with the next heartbeat.
     pub(crate) async fn shows_all(&self, at: usize) {
         let address = &self.nodes[at].address;
         let leader = self.leader(|_| true).await;
@@ -171,7 +171,7 @@ impl DLedgerCluster {
         .await;
     }
 
-    /// Checks on each of these members that every acknowledged message is at its place.
+    /// Checks on each of these members that every acknowledged message is at its queue position.
     pub(crate) async fn check(
         &self,
         members: impl IntoIterator<Item = usize>,

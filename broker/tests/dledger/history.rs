@@ -23,8 +23,8 @@ use crate::common::load::{
     CALL_LIMIT, FoundMessages, QUEUES, QueuePosition, TOPIC, message, place,
 };
 
-/// Senders that use any member that accepts messages. In addition each member has a sender that
-/// uses only this member.
+/// The number of senders that use any member that accepts messages. In addition, each member has a
+/// sender that uses only this member.
 const ROAMING: usize = 3;
 /// Pause between two attempts of a refused sender, and between two reads.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -44,8 +44,8 @@ enum SendOutcome {
 struct RecordedSend {
     body: String,
     to: usize,
-    /// The member's session when the send began, if it has stored the message itself in that
-    /// session.
+    /// The member's session when the send began. It is `None` unless the member has stored the
+    /// message itself, in that same session.
     life: Option<u64>,
     began: Instant,
     ended: Instant,
@@ -76,7 +76,7 @@ struct RecordedHistory {
     /// The number of each member's current session.
     lives: Vec<AtomicU64>,
     acknowledged: AtomicU64,
-    /// The member that accepts messages, as far as the first group of senders knows.
+    /// The member that accepts messages, as far as the roaming senders know.
     to: AtomicUsize,
     stop: AtomicBool,
 }
@@ -184,7 +184,8 @@ async fn send_on(
             Err(_) => SendOutcome::Unknown,
         };
 
-        // A member that has forwarded a message shows it a moment later.
+        // Detect a forwarded send: its message becomes visible on the forwarding member only a
+        // moment after the response.
         let stored_by = |r: &protocol::RemotingCommand| MessageId::parse(r.ext("msgId")?);
         let id = response.as_ref().ok().and_then(stored_by);
         let is_forwarded = id.is_some_and(|id| id.host.to_string() != members[to]);
@@ -270,8 +271,8 @@ fn check_all(sends: &[RecordedSend], reads: &[RecordedRead], found: &FoundMessag
     check_visible(sends, reads);
 }
 
-/// Checks that acknowledged messages are at their places, and that refused messages are not in the
-/// log.
+/// Checks that acknowledged messages are at their queue positions, and that refused messages are
+/// not in the log.
 fn check_places(
     sends: &[RecordedSend],
     found: &FoundMessages,
@@ -290,7 +291,8 @@ fn check_places(
     }
 }
 
-/// Checks that a message that was sent after an acknowledgement lies behind the acknowledged one.
+/// Checks that a message that was sent after another one was acknowledged has a later offset than
+/// that one.
 fn check_order(sends: &[RecordedSend], of_body: &BTreeMap<&str, QueuePosition>) {
     let mut placed: Vec<(QueuePosition, &RecordedSend)> = sends
         .iter()
@@ -298,8 +300,8 @@ fn check_order(sends: &[RecordedSend], of_body: &BTreeMap<&str, QueuePosition>) 
         .collect();
     placed.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(*place));
 
-    // Goes backwards through the queue and keeps the earliest acknowledgement among the messages
-    // behind.
+    // Walk backwards through the queue, and track the earliest acknowledgement among the messages
+    // at later offsets.
     let mut first: Option<(i32, &RecordedSend)> = None;
     for ((queue, offset), send) in placed {
         if first.is_some_and(|(of, _)| of != queue) {
@@ -380,7 +382,7 @@ fn check_visible(sends: &[RecordedSend], reads: &[RecordedRead]) {
     }
 }
 
-/// Tests of the checks themselves: each forbidden history must be found.
+/// Tests of the checks themselves: each forbidden history must be detected.
 mod tests {
     use super::*;
 

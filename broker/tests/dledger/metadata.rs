@@ -20,12 +20,12 @@ use crate::member::TestMember;
 
 /// Number of different names in the changes.
 const NAMES: u64 = 6;
-/// Users are replicated only with these.
+/// The group's credentials, without which users are not replicated.
 const CREDENTIALS: &str =
     r#"innerClientAuthenticationCredentials={"accessKey":"brokers","secretKey":"of-the-brokers"}"#;
 const PASSWORD: &str = "password-of-a-user";
 
-/// A change, with the number that the row must have afterwards.
+/// A metadata change. A number in it is the value that the changed row must have afterwards.
 #[derive(Clone, Debug)]
 enum MetadataOperation {
     Topic(String, i32),
@@ -386,7 +386,7 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
     let now = cluster.taking().await;
     assert_eq!(cluster.all_alike(now).await, before);
 
-    // The former leader has kept the queues, and they take messages again.
+    // The former leader has kept the queues, and they accept messages again.
     let send = to_queue("0", "topic-left", "next");
     cluster
         .admin
@@ -490,7 +490,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     let wanted = cluster.all_alike(leader).await;
     let end = cluster.status(leader).await.unwrap().last_offset;
 
-    // Waits until the other two have deleted everything that the third one still has.
+    // Wait until the other two members have deleted every entry that the third one still has.
     let client = RemotingClient::default();
     let body = "x".repeat(60_000);
     let others = cluster.others(away);
@@ -531,8 +531,8 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     cluster.all_sure().await;
     assert_eq!(cluster.all_alike(leader).await, wanted);
 
-    // The metadata that it learned from the log must be complete, so that it can replace the
-    // leader.
+    // The metadata that this member learned from the log must be complete, so that it can replace
+    // the leader.
     cluster.nodes[leader].kill();
     let next = cluster.taking().await;
     assert_eq!(
@@ -594,7 +594,8 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
         eventually("a follower copies the tables", async || {
             let topic = admin.topic_config(address, "Made").await;
             let groups = admin.subscription_groups(address).await;
-            // The query for one offset would be forwarded to the leader.
+            // Ask for all offsets, because a query for a single one would be forwarded to the
+            // leader.
             let all = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET);
             let all = client.invoke(address, all, TIMEOUT).await.unwrap();
             let all = protocol::json::parse(&all.body).unwrap_or_default();
@@ -765,7 +766,7 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     .await;
     cluster.nodes[follower].kill();
 
-    // Deletes what the member had saved of its topics, as if it had been slower.
+    // Delete the member's saved topics, as if it had been killed before it could save them.
     fs::remove_dir_all(store.join("config")).unwrap();
     cluster.nodes[follower].start();
     cluster.all_sure().await;
@@ -1015,7 +1016,7 @@ async fn a_group_that_cannot_replicate_users_refuses_them() {
     assert!(
         refusal
             .to_string()
-            .contains("a dledger group replicates its users only with")
+            .contains("a dledger group needs innerClientAuthenticationCredentials")
     );
     cluster.end().await;
 }

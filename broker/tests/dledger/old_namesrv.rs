@@ -18,13 +18,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::group::DLedgerCluster;
 
-/// This name server answers slowly, so that registrations and unregistrations overlap.
+/// The response delay of the name server, long enough for registrations and unregistrations to
+/// overlap.
 const SLOW: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 struct RegisteredBrokers {
     addresses: BTreeMap<i64, String>,
-    /// Members that lost the master's place because another one unregistered.
+    /// Members whose registration as master was removed because another member unregistered.
     robbed: Vec<String>,
 }
 

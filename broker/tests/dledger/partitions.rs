@@ -140,7 +140,7 @@ impl PartitionFixture {
         new
     }
 
-    /// Restarts killed members and continues stopped ones.
+    /// Restarts killed members and resumes paused ones.
     fn go_on(&mut self, dead: &mut Option<usize>, stopped: &mut Option<usize>) {
         if let Some(at) = dead.take() {
             self.history.died(at);
@@ -164,7 +164,7 @@ impl PartitionFixture {
     }
 
     /// Removes all faults and checks the result: the group accepts messages, all members have equal
-    /// logs, and the recorded observations fit.
+    /// logs, and the recorded observations are consistent.
     async fn end(self) {
         self.network.heal();
         let healed = Instant::now();
@@ -285,11 +285,11 @@ async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
 
 #[apply(simulated_test!)]
 async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_do_not_stop_it() {
-    /// With this rate all messages need half a minute.
+    /// The rate of the slow link, at which all messages would take half a minute.
     const BYTES_PER_SECOND: u64 = 2 * 1024;
     const MESSAGES: u64 = 500;
 
-    /// Least size of one message in bytes.
+    /// The minimum size of one message, in bytes.
     const MESSAGE: u64 = 200;
     let group = PartitionFixture::start("ASYNC_FLUSH").await;
     let leader = group.leader().await;

@@ -1,4 +1,4 @@
-//! Leases of popped messages are part of what a majority knows.
+//! The leases of popped messages are replicated to a majority.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ fn pop(poll: &str) -> RemotingCommand {
         .with_ext("initMode", "0")
 }
 
-/// The request for the only message of this response.
+/// Builds a request with this code about the only message of the pop response `popped`.
 fn change(code: i32, popped: &RemotingCommand, offset: &str) -> RemotingCommand {
     let time = popped.ext("popTime").unwrap();
     let handle = format!("{offset} {time} 600000 0 0 broker-d 0 {offset}");

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use crate::common::load::{message, place, read_all};
 use crate::group::DLedgerCluster;
 
-/// Sends that wait in the sockets of the paused leader.
+/// The number of sends that wait in the sockets of the paused leader.
 const WAITING: usize = 4;
 
 /// Waits until one of these members itself reports that it leads.
@@ -59,7 +59,7 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
     load.acknowledged(100).await;
     cluster.nodes[old].signal(Signal::CONT);
 
-    // It may forward those that it reads when it knows the new leader.
+    // The former leader may forward the sends that it reads after it has learned of the new leader.
     let mut forwarded = Vec::new();
     for response in late {
         let response = response.await.unwrap().ok();
@@ -98,7 +98,8 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
 #[apply(simulated_test!)]
 async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains() {
     let dir = tempfile::tempdir().unwrap();
-    // Longer than a new leader waits before it transfers the leadership to the preferred member.
+    // The drain time is longer than a new leader waits before it transfers the leadership to the
+    // preferred member.
     let more = "preferredLeaderId=n0\nshutdownDrainMs=3000\n";
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     let load = cluster.load();
@@ -107,7 +108,7 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
         .await;
     load.acknowledged(100).await;
 
-    // It would stay for as long as it has sends to forward.
+    // Stop the load, because the member would keep running for as long as it has sends to forward.
     let mut acknowledged = load.stop().await;
     let connected = RemotingClient::default();
     let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), TIMEOUT);

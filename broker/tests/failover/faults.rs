@@ -14,7 +14,8 @@ use crate::group::{ASYNC, FailoverGroup, GROUP, PREFERRED, REQUIRED};
 /// Messages between two faults; together they fill several log files.
 const MESSAGES: u64 = 150;
 
-/// Fails the master in each way. `before` gets it before each fault.
+/// Makes the master fail in each possible way. `before` is called with the master before each
+/// fault.
 pub(crate) async fn fail_masters(
     group: &mut FailoverGroup,
     load: &LoadGenerator,

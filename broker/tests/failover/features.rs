@@ -1,4 +1,4 @@
-//! Transactions, delayed messages and pops go on while the master fails in every way.
+//! Transactions, delayed messages and pops keep working while the master fails in every way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const CONSUMERS: &str = "poppers";
 const INVISIBLE_MS: &str = "2000";
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Clients that go on to the next member after a failure.
+/// Clients that switch to the next member after a failure.
 struct Application {
     client: RemotingClient,
     addresses: Vec<String>,
@@ -69,7 +69,7 @@ impl Application {
             let properties = format!("UNIQ_KEY\u{1}U{n}\u{2}{kind}\u{2}");
             let now = runtime::time::unix_ms();
 
-            // The stream's chunks then end inside of records.
+            // Pad the bodies, so that chunks of the replication stream end inside records.
             let padded = format!("{body}{}", " ".repeat(n % 4 * 12_000));
             let send = send_request(TOPIC, 0, 1, &properties, padded.as_bytes())
                 .with_ext("f", if is_half { "4" } else { "0" })
@@ -121,7 +121,8 @@ impl Application {
             let offsets: Vec<_> = offsets.iter().flat_map(|list| list.split(',')).collect();
             for offset in &offsets {
                 let is_new = self.popped.lock().insert(offset.parse().unwrap());
-                // What comes again has gone through the retry topic.
+                // A legitimate redelivery comes from the retry topic, so no offset of this queue
+                // may repeat.
                 assert!(is_new, "a new master has forgotten the lease of {offset}");
             }
 

@@ -85,8 +85,8 @@ impl FailoverGroup {
         self.admin.failover_status(address).await.unwrap()
     }
 
-    /// Waits until one of these members serves as master with exactly them in sync, and the others
-    /// follow it.
+    /// Waits until one of these members serves as master, exactly these members are in sync, and
+    /// the others follow the master.
     pub(crate) async fn in_sync(&self, members: &[usize]) -> (usize, ControllerBrokerGroupState) {
         eventually("a master with these members in sync", async || {
             let mut all = Vec::new();
@@ -109,7 +109,7 @@ impl FailoverGroup {
         .await
     }
 
-    /// The master, when all members are in sync.
+    /// Waits until all members are in sync, and returns the master.
     pub(crate) async fn settled(&self) -> usize {
         let all: Vec<_> = (0..self.members.len()).collect();
         self.in_sync(&all).await.0
@@ -130,7 +130,7 @@ impl FailoverGroup {
         LoadGenerator::start(&addresses, 4)
     }
 
-    /// Checks that all members show the same messages, and these among them.
+    /// Checks that all members serve the same messages, including all acknowledged ones.
     pub(crate) async fn check(&self, acknowledged: &AcknowledgedMessages) {
         let master = &self.members[self.settled().await].address;
         let found = eventually("all members show the same", async || {

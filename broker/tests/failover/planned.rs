@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::common::load::{AcknowledgedMessages, TOPIC, check, message, place, read_all};
 use crate::group::{ASYNC, FailoverGroup, GROUP};
 
-/// Least time for which a test watches a master that must not end; several times its
-/// `shutdownDrainMs`.
+/// The minimum time for which a test watches a master that must keep running. It is several times
+/// the master's `shutdownDrainMs`.
 const WATCH_TIME: Duration = Duration::from_millis(1_500);
 
 async fn until_has_topic(group: &FailoverGroup, at: usize) {
@@ -34,7 +34,7 @@ struct ProxiedPair {
 }
 
 impl ProxiedPair {
-    /// `own` has further keys for each member.
+    /// Starts the pair. `own` has additional config keys for each member.
     async fn start(dir: &Path, own: [&str; 2]) -> Self {
         let mut group = FailoverGroup::prepare(dir, 2, ASYNC).await;
         let mut replication = Vec::new();
@@ -54,7 +54,7 @@ impl ProxiedPair {
         Self { group, replication }
     }
 
-    /// Holds the replication, and sends messages that only the master gets.
+    /// Stalls the replication, and sends messages that only the master gets.
     async fn outrun_slave(&self, master: usize) -> AcknowledgedMessages {
         let client = self.group.client(master);
         let mut acknowledged = AcknowledgedMessages::new();
@@ -70,7 +70,7 @@ impl ProxiedPair {
         acknowledged
     }
 
-    /// Waits until the controller has removed the slave from the set, or has elected it.
+    /// Waits until the controller has removed the slave from the in-sync set, or has elected it.
     async fn until_decided(&self, master: usize) {
         eventually("the controller's decision", async || {
             let groups = self.group.admin.controller_groups().await.unwrap();
@@ -81,7 +81,7 @@ impl ProxiedPair {
         .await;
     }
 
-    /// Checks that a master that was told to stop stays, also when its slave has lost its
+    /// Checks that a master that was asked to stop keeps running, even when its slave has lost its
     /// connection.
     async fn assert_stays(&mut self, master: usize) {
         for is_connected in [true, false] {
@@ -114,7 +114,7 @@ impl ProxiedPair {
         assert_eq!(refused.code, response_code::NO_PERMISSION);
     }
 
-    /// Lets the slave catch up, and waits for the end of its master.
+    /// Lets the slave catch up, and waits for its master to exit.
     async fn heal(&mut self, master: usize) {
         self.replication[master].heal();
         eventually("it ends", async || self.group.members[master].has_ended()).await;
@@ -136,7 +136,7 @@ async fn a_slave_is_promoted_only_when_it_has_every_acknowledged_message() {
 
     let heal = async {
         pair.until_decided(master).await;
-        // The change that has not happened costs no send.
+        // After the promotion has failed, the master still accepts sends.
         assert!(
             pair.group
                 .client(master)

@@ -1,4 +1,4 @@
-//! What a group keeps and refuses when its master changes.
+//! The state that a group keeps, and the requests that it rejects, when its master changes.
 
 use std::fs;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ async fn topics_groups_offsets_and_waiting_messages_reach_the_next_master() {
     client
         .produce(TOPIC, 2, "timer", "TIMER_DELAY_SEC\u{1}2\u{2}")
         .await;
-    // Its response says that the slave has it, and so all before it.
+    // The response to this request means that the slave has this topic, and so all earlier changes.
     client.create_topic("last", 1).await;
     group.members[first].kill();
 
@@ -113,7 +113,7 @@ async fn a_slave_that_is_behind_is_promoted_only_with_the_loss_accepted() {
     group.members[new].start();
 
     eventually("the status names the remedy", async || {
-        // It has none before the controller's first response.
+        // The status has no `problem` before the controller's first response.
         let problem = group.status(new).await.problem.unwrap_or_default();
         problem
             .contains("--accept-loss")

@@ -117,7 +117,7 @@ async fn accounts_decide_who_may_do_what_and_can_be_changed() {
         "{all}"
     );
 
-    // People edit the file.
+    // Administrators also edit the file by hand.
     fs::write(&file, "accounts:\n- {accessKey: newcomer, secr").unwrap();
     let acl = broker.state.node.acl.as_ref().unwrap();
     eventually("the broken file is noticed", async || acl.is_outdated()).await;

@@ -1,5 +1,5 @@
-//! A group whose master is gone: its slave sends what is due to the master of another group, until
-//! the master is back.
+//! A group whose master is down: its slave sends due messages to the master of another group, until
+//! its own master is back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -127,8 +127,8 @@ async fn send(client: &RecordingClient, properties: &str, body: &str) -> Remotin
     response
 }
 
-/// A half message with the current time, because messages older than `fileReservedTime` are given
-/// up.
+/// Sends a half message with the current time, because half messages older than `fileReservedTime`
+/// are abandoned.
 async fn prepare(
     cluster: &ActingMasterCluster,
     client: &RecordingClient,
@@ -247,7 +247,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
 
     let master = cluster.start("a", 0, |_| {}).await;
     assert!(!slave.state.acting_master.is_acting());
-    // The producer's own response, which comes late, must not deliver the message again.
+    // A late commit from the producer itself must not deliver the message again.
     decide(&client(&master), &open, COMMIT).await;
     cluster.clock.set_forward(Duration::from_hours(6));
     eventually("the late messages", async || {
@@ -316,7 +316,7 @@ async fn transactions_that_were_handed_over_stay_finished_behind_one_that_was_no
     })
     .await;
 
-    // The second start knows it only from the log.
+    // At the second start, only the log says that the transaction was handed over.
     for _ in 0..2 {
         let master = cluster.start("a", 0, |_| {}).await;
         decide(&client(&master), &handed_over, COMMIT).await;
@@ -344,7 +344,8 @@ async fn a_master_that_was_frozen_takes_the_progress_of_its_slave_before_it_deli
     })
     .await;
 
-    // What a frozen minute leaves behind: the slave has delivered one, and the lease has expired.
+    // Create the state after a master was frozen for a minute: the slave has delivered one message,
+    // and the master's lease has expired.
     let state = &slave.state;
     state.state_log.detach(state.state_log.end_offset(), || {
         state.schedule.apply_logged(&[(5, 1)].into());

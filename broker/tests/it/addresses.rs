@@ -15,7 +15,7 @@ async fn master(admin: &AdminClient) -> Option<String> {
     groups.remove("broker-a")?.broker_addrs.remove(&0)
 }
 
-/// The requests of the usual container class for Testcontainers.
+/// Sends the same requests as the usual Testcontainers class for RocketMQ.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_published_address_is_registered_and_the_broker_listens_where_it_did() {
     let cluster = TestCluster::start().await;
@@ -49,7 +49,7 @@ async fn a_published_address_is_registered_and_the_broker_listens_where_it_did()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_joins_a_new_name_server_and_leaves_one_that_is_no_longer_listed() {
-    // Only the change itself can cause a look-up.
+    // The resolve interval is so long that only the config change can cause a lookup.
     let cluster =
         TestCluster::start_with(|config| config.namesrv_resolve_interval_ms = 600_000).await;
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! The broker's bookkeeping comes from the broker alone, and its progress is saved under load.
+//! Clients cannot write the broker's internal properties and topics, and delivery progress is saved
+//! under load.
 
 use std::time::Instant;
 

@@ -1,5 +1,5 @@
-//! Topics with `cleanup.policy=COMPACTION`, whose newest message of each key outlives its file of
-//! the log.
+//! Topics with `cleanup.policy=COMPACTION`, in which the newest message of each key outlives its
+//! log file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ fn key(key: &str) -> String {
     format!("KEYS\u{1}{key}\u{2}TAGS\u{1}a\u{2}")
 }
 
-/// What a reader knows that reads a queue from its start.
+/// Reads a queue from its start, and returns the latest value of each key.
 async fn state(admin: &RecordingClient, broker: &Broker, queue: i32) -> BTreeMap<String, String> {
     let store = &broker.state.store;
     let mut next = store.min_offset(TOPIC, queue);
@@ -118,7 +118,7 @@ async fn the_newest_message_of_each_key_outlives_its_file() {
         .await;
     assert_eq!(records(&found.body).count(), 1, "copies are found by key");
 
-    // The same again after a restart, with some values that changed.
+    // Repeat the scenario after a restart, with new values for some keys.
     let rig = TestBroker::builder()
         .directory(rig.stop().await)
         .config(small_files)
@@ -171,7 +171,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
         .state
         .update_config(|config| config.file_reserved_time = 0);
 
-    // The slave looks at its files, and must not delete or copy anything by itself.
+    // The slave runs retention, but must not delete or copy anything by itself.
     let written = second.state.store.appended_offset();
     for _ in 0..20 {
         second.state.store.delete_expired_now();
@@ -183,7 +183,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     deleted_below(&first, end).await;
     deleted_below(&second, end).await;
 
-    // Until then, retention could delete a file while the logs are compared.
+    // Wait until retention has finished, or it could delete a file while the logs are compared.
     eventually("both to have the copies, and only one file", async || {
         let mut stores = [&first, &second].into_iter().map(|b| &b.state.store);
         level(&first, &second)

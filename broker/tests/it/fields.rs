@@ -1,5 +1,6 @@
-//! Every request with every header field missing, empty, negative, huge or of another type: each
-//! gets a response with a code that RocketMQ documents, and the broker goes on.
+//! Sends every request with each header field in turn missing, empty, negative, huge or of another
+//! type. Each request must get a response code that RocketMQ documents, and the broker must keep
+//! serving.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ use crate::support::TestClient;
 type HeaderFields = &'static [(&'static str, &'static str)];
 
 const QUEUE: HeaderFields = &[("topic", "T"), ("queueId", "0")];
-/// Otherwise each reply would wait for a heartbeat of the client that asked.
+/// Marks a reply as forwarded. Without this field, each reply would wait for a heartbeat of the
+/// requesting client.
 const PASSED_ON: (&str, &str) = ("passedOn", "true");
 const SEND: HeaderFields = &[
     ("producerGroup", "P"),
@@ -239,7 +241,8 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             ("consumerGroup", "G"),
             ("topic", "T"),
             ("queueId", "-1"),
-            // One too many. Otherwise a request with a huge time would wait for messages.
+            // One more than the limit, so that a request with a huge poll time is rejected instead
+            // of waiting for messages.
             ("maxMsgNums", "33"),
             ("invisibleTime", "60000"),
             ("pollTime", "0"),
@@ -264,7 +267,8 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             ("queueId", "0"),
             ("maxMsgNums", "1"),
         ],
-        // There is always a message for a group that consumes nothing.
+        // The group `N` consumes nothing, so it always has a message and the notification never
+        // waits.
         code::NOTIFICATION => &[
             ("consumerGroup", "N"),
             ("topic", "T"),
@@ -307,7 +311,7 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         | code::FORWARDING_BARRIER
         | code::GET_ORDER_QUEUES
         | code::GET_UNREAD_MESSAGES => &[],
-        // They fail, because this broker has no accounts.
+        // The ACL requests fail, because this broker has no accounts.
         code::GET_BROKER_CLUSTER_ACL_INFO => &[],
         code::UPDATE_AND_CREATE_ACL_CONFIG | code::DELETE_ACL_CONFIG => &[("accessKey", "K")],
         code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG => &[("globalWhiteAddrs", "10.0.0.1")],
@@ -321,7 +325,7 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         }
         code::AUTH_DELETE_ACL => &[("subject", "User:u"), ("resource", "Topic:T")],
         code::AUTH_LIST_ACL => &[("subjectFilter", "u"), ("resourceFilter", "T")],
-        // What our brokers ask each other.
+        // Internal requests between our brokers.
         21_004 => &[("knownVersion", "{}"), ("usersAfter", "u")],
         21_001..=21_003 | 21_005 => &[("caller", "127.0.0.1:1"), ("from", "0"), ("to", "9")],
         _ => return None,
@@ -380,7 +384,8 @@ fn values() -> Vec<String> {
     fixed.map(str::to_owned).into_iter().chain([long]).collect()
 }
 
-/// Bodies for all that expect one, in place of the right one.
+/// Returns invalid bodies, to be sent in place of the right one with each request that expects a
+/// body.
 fn bodies() -> Vec<Vec<u8>> {
     vec![
         vec![],
@@ -439,7 +444,7 @@ async fn every_request_with_a_bad_field_gets_a_documented_code() {
         }
     }
 
-    // No name or number made the tables grow without bound, and the broker serves on.
+    // No name or number has made the tables grow without bound, and the broker still serves.
     let table = broker.state.metadata.topics.table();
     let queues = table.iter().map(|topic| topic.config.read_queue_nums);
     assert!(queues.map(i64::from).sum::<i64>() < 20_000);

@@ -110,7 +110,7 @@ async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbe
     broker.shutdown().await;
 }
 
-/// A push consumer commits what its filter skipped when a pull brings nothing.
+/// A push consumer commits the offset past the filtered messages only when a pull returns empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
     const LONG_MS: u64 = 10 * TIMEOUT.as_millis() as u64;
@@ -169,7 +169,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     let (response, ()) = tokio::join!(waiting, sends);
     assert_eq!((prices(&response), next(&response)), (vec!["5".into()], 5));
 
-    // At the end of its time it has passed what it did not want.
+    // When the pull times out, its next offset is past the messages that did not match.
     let waiting = client.call(sql(5, "price > 9", 500));
     let sends = async {
         eventually("the pull waits", async || {
@@ -192,7 +192,7 @@ async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
     const MESSAGES: usize = 12_000;
     for number in 0..MESSAGES {
         let request = order(number, &[7; 300]);
-        // One response in 512 keeps the sender from running ahead.
+        // Wait for every 512th response, so that the sender does not run ahead of the broker.
         if number % 512 == 0 {
             client.call(request).await;
         } else {

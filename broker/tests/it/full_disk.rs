@@ -1,4 +1,5 @@
-//! Above `diskSpaceWarningLevelRatio` producers are refused, while consumers and retention go on.
+//! Above `diskSpaceWarningLevelRatio`, sends are rejected, while consumers and retention keep
+//! working.
 
 use std::sync::Arc;
 

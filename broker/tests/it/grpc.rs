@@ -62,7 +62,7 @@ impl GrpcService<Body> for Http2Channel {
     }
 }
 
-/// One client, with its id in all calls.
+/// A gRPC client, which sends its client id with every call.
 pub(crate) struct GrpcTestClient {
     channel: Http2Channel,
     id: &'static str,
@@ -398,7 +398,7 @@ async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged()
     assert_eq!(buried.status.unwrap().code, code::OK);
     let dead = consumer.receive(poll("H", "%DLQ%G")).await.unwrap();
     assert_eq!(&*dead[0].body, b"a");
-    // The client repeats it if it got no response.
+    // A client repeats the acknowledgement if it got no response.
     for _ in 0..2 {
         let acknowledged = consumer.acknowledge("H", "%DLQ%G", &dead[0]).await;
         assert_eq!(acknowledged, code::OK);
@@ -443,7 +443,7 @@ async fn the_highest_priority_comes_first_and_failed_messages_when_the_group_say
         let sent = client.send("P", &priority.to_string(), system).await;
         assert_eq!(sent.status.unwrap().code, code::OK);
     }
-    // The first pop from each queue has only its messages.
+    // Receive repeatedly, because the first pop from each queue returns only that queue's messages.
     let mut all = Vec::new();
     while all.len() < 3 {
         all.extend(client.receive(poll("G", "P")).await.unwrap());
@@ -648,7 +648,8 @@ async fn accounts_hold_for_these_clients_too() {
     }
 }
 
-/// With the accounts of `plain_acl.yml`, or with users that were made of them.
+/// Checks access control with the accounts of `plain_acl.yml`, or, if `of_users` is set, with users
+/// that were converted from them.
 async fn check_accounts(of_users: bool) {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("plain_acl.yml"), accounts::ACCOUNTS).unwrap();
@@ -753,7 +754,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     let address = broker.state.node.address();
     let admin = harness::admin_client(names.address().to_string());
 
-    // Another broker has the same topic, but no address outside.
+    // Another broker has the same topic, but no external address.
     let topic = TopicConfig {
         topic_name: "T".to_owned(),
         read_queue_nums: 1,

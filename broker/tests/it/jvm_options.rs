@@ -1,9 +1,9 @@
-//! A setting that asks for protection or names the store's directory takes effect or ends the
-//! start, wherever upstream reads it.
+//! A security setting or a store path must either take effect or fail the start, in every place
+//! from which upstream reads it.
 
 use std::process::Command;
 
-/// Runs `mqbroker` among `files`. Returns its standard output, or its error.
+/// Runs `mqbroker` in a directory that contains `files`. Returns its standard output, or its error.
 fn run(args: &str, variables: &[(&str, &str)], files: &[(&str, &str)]) -> Result<String, String> {
     let directory = tempfile::tempdir().unwrap();
     std::fs::create_dir(directory.path().join("conf")).unwrap();
@@ -14,7 +14,8 @@ fn run(args: &str, variables: &[(&str, &str)], files: &[(&str, &str)]) -> Result
         .args(args.split_whitespace())
         .current_dir(&directory)
         .env_clear()
-        // No test needs a running broker: this address is not local, so every start ends.
+        // No test needs a running broker. This address is not local, so every start fails at the
+        // bind.
         .env("ROCKETMQ_BIND_ADDRESS", "192.0.2.1")
         .envs(variables.iter().copied())
         .output()

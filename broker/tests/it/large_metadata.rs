@@ -14,7 +14,7 @@ use protocol::{RemotingCommand, json, request_code};
 use crate::ha::support::{level, points_at};
 use crate::support::TestClient;
 
-/// In JSON these are more than one frame of a registration, and more than two pages of a list.
+/// A number of topics whose JSON exceeds one registration frame, and two pages of a list.
 const MANY: usize = 12_001;
 
 fn name(n: usize) -> String {
@@ -283,7 +283,7 @@ impl Drop for ServerProcess {
     }
 }
 
-/// Prints the table of docs/performance.md: `cargo build --release -p namesrv && cargo test
+/// Prints the table of docs/benchmarks.md: `cargo build --release -p namesrv && cargo test
 /// --release -p broker --test it -- --ignored --nocapture figures`
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "prints figures, and says something only with --release"]

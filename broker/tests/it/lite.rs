@@ -16,7 +16,7 @@ use store::Clock as _;
 
 use crate::admin::support::property;
 
-/// No lease ends unless a test sets the clock forward by this.
+/// The lease duration. It is so long that no lease expires unless a test sets the clock forward.
 const LEASE: Duration = Duration::from_hours(1);
 
 pub(crate) fn parent_request() -> RemotingCommand {
@@ -75,7 +75,7 @@ struct LiteMessage {
     lite_topic: String,
     offset: String,
     pop_time: String,
-    /// Its entry in `orderCountInfo`.
+    /// The message's entry in `orderCountInfo`.
     count: String,
 }
 
@@ -236,7 +236,7 @@ async fn each_lite_topic_keeps_its_order_and_leaves_no_lease_behind() {
     let first = client.attempt("120000", "lost").await;
     assert_eq!(bodies(&first), ["a0", "a1", "b0"]);
     assert!(first.iter().all(|message| message.count == "0"));
-    // The response did not arrive.
+    // Simulate a lost response by repeating the pop with the same attempt id.
     let first = client.attempt("120000", "lost").await;
     assert_eq!(bodies(&first), ["a0", "a1", "b0"]);
 
@@ -275,7 +275,7 @@ async fn only_a_valid_name_on_a_parent_enters_a_lite_topic() {
         assert_eq!(refused.code, response_code::MESSAGE_ILLEGAL, "{name}");
     }
 
-    // A consumer sends a message on with all its properties.
+    // A consumer resends a message with all its properties.
     let consumed = "INNER_MULTI_DISPATCH\u{1}%LMQ%$chat$a\u{2}__LITE_TOPIC\u{1}b\u{2}";
     rig.admin.create_topic("plain", 1).await;
     rig.admin.produce("plain", 0, "elsewhere", consumed).await;
@@ -380,7 +380,7 @@ async fn a_subscription_begins_where_its_option_says() {
     client.sync("PARTIAL_ADD", &["a"]).await;
     assert_eq!(bodies(&client.pop().await), all);
 
-    // The end also passes messages that are on lease.
+    // Subscribing at the end of the queue also skips leased messages.
     let end = json!({"type": "POLICY", "value": 2});
     assert!(client.change("PARTIAL_ADD", &["a"], end).await.is_success());
     produce(&rig, &["a4"]).await;
@@ -404,7 +404,7 @@ async fn the_newest_subscriber_of_an_exclusive_group_takes_over() {
     let notice = &old.connection.asked(code::NOTIFY_UNSUBSCRIBE_LITE)[0];
     let fields = ["liteTopic", "consumerGroup", "clientId"].map(|name| notice.ext(name));
     assert_eq!(fields, [Some("a"), Some("G"), Some("old")]);
-    // It has missed the notice.
+    // The old subscriber has missed the eviction notice, so it is notified again.
     old.sync("COMPLETE_ADD", &["a"]).await;
     old.connection
         .until_asked(code::NOTIFY_UNSUBSCRIBE_LITE, 2)
@@ -480,7 +480,8 @@ async fn a_pull_of_a_lite_topic_obeys_the_settings_of_its_parent() {
     let limited = rig.admin.until_pulled("G", QUEUE, 0, 0).await;
     assert_eq!(records(&limited).count(), 1);
 
-    // As upstream, only a pull that relies on the subscription of a heartbeat is checked for this.
+    // As in upstream, a group's read ban is checked only for a pull that relies on the subscription
+    // from a heartbeat.
     let heartbeat = json!({"clientID": "one", "consumerDataSet": [{
         "groupName": "G",
         "subscriptionDataSet": [{"topic": QUEUE, "subString": "*"}],
@@ -506,7 +507,7 @@ async fn all_lite_topics_are_looked_at_when_the_leases_have_been_read() {
     produce(&rig, &["a0"]).await;
     let client = LiteClient::new(&rig, "G", "one");
     client.sync("PARTIAL_ADD", &["a"]).await;
-    // As after a lease that the log has lost with a change of the master.
+    // Clear the ready mark, as a pop would whose lease was then lost in a master change.
     state
         .lite_subscriptions
         .take_ready(LiteParentTopicGroupClientKey {
@@ -538,7 +539,8 @@ async fn subscriptions_outlast_a_restart_but_not_their_client() {
     client.acknowledge(&popped[1..]).await;
     assert_eq!(client.consume(1).await, ["b1"]);
     eventually("the subscriptions expire", async || {
-        // The thread that has read the leases may only now give the clients their whole time.
+        // Advance the clock on each try, because the thread that has loaded the leases may only now
+        // restart the clients' timeouts.
         clock.freeze(Duration::from_hours(25));
         rig.broker.state.pop_leases.signal().wake();
         rig.broker.state.lite_subscriptions.is_empty()

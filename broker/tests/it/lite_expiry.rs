@@ -1,5 +1,5 @@
-//! Lite topics end by expiry or with their parent, on every copy of the log; their offsets are
-//! cheap however many they are.
+//! Lite topics are removed on every replica when they expire or their parent is deleted. Their
+//! consumer offsets stay cheap, however many there are.
 
 use std::fs;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ async fn create_parent(admin: &RecordingClient, topic: &str, minutes: i32) {
     admin.ok(code::UPDATE_AND_CREATE_TOPIC, &fields).await;
 }
 
-/// Sends messages to a lite topic, and commits the group's offset behind them.
+/// Sends messages to a lite topic, and commits the group's offset past them.
 async fn consume(master: &TestBroker, parent: &str, name: &str, messages: usize) {
     for _ in 0..messages {
         let properties = format!("__LITE_TOPIC\u{1}{name}\u{2}");

@@ -10,7 +10,7 @@ use crate::ha::support::{level, master, points_at, same_queues, slave};
 
 const ALL: &str = "%LMQ%mqtt%all";
 const ODD: &str = "%LMQ%mqtt%odd";
-/// The names of a client of MQTT.
+/// The consumer group of an MQTT client.
 const DEVICE: &str = "%LMQ%GID@@@device";
 const DEVICE_QUEUE: &str = "%LMQ%p2p%GID@@@device";
 
@@ -34,7 +34,7 @@ async fn fill(admin: &RecordingClient, messages: usize) {
     }
 }
 
-/// Bodies of a light queue, with the offsets that the messages say.
+/// Returns the bodies of a light queue, each with the offsets from the message's properties.
 async fn content(admin: &RecordingClient, topic: &str) -> Vec<(String, String)> {
     let mut content = Vec::new();
     loop {
@@ -92,7 +92,8 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
         assert_eq!(records(&response.body).count(), 1, "{:?}", response.remark);
     }
 
-    // Names with a slash are left out, and a name counts once. Retries are in no light queue again.
+    // Names with a slash are skipped, and duplicate names are ignored. Retries do not enter a light
+    // queue again.
     let names = named(&["%LMQ%a/b", ODD, "plain", ODD]);
     rig.admin.produce("T", 0, "last", &names).await;
     let expected = ("last".to_owned(), "0,13,0,0".to_owned());
@@ -165,7 +166,7 @@ async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
         .await;
     assert_eq!(committed(&rig.admin, "G", "T").await, "5");
 
-    // Without the keys, a name has no meaning.
+    // With light queues disabled, a `%LMQ%` name has no special meaning.
     assert_ne!(rig.admin.pull("G", ODD, 0, 0).await.code, 0);
     rig.stop().await;
 }

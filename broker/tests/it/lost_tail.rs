@@ -1,5 +1,5 @@
-//! Which consumers are sent back after the log has lost its tail, and which are not. The simulation
-//! of clusters has the ways to lose it.
+//! Which consumers are rewound after the log has lost its tail, and which are not. The cluster
+//! simulation covers the ways in which a tail can be lost.
 
 use std::fs;
 
@@ -29,7 +29,7 @@ async fn fill(client: &RecordingClient) {
     }
 }
 
-/// A broker that was restarted between two lots of messages.
+/// Returns a broker that was restarted between two series of messages.
 async fn restarted(has_lost_tail: bool) -> TestBroker {
     let rig = TestBroker::start_with(configure).await;
     rig.admin.create_group("G").await;
@@ -46,7 +46,7 @@ async fn restarted(has_lost_tail: bool) -> TestBroker {
     rig
 }
 
-/// Where the response sends its consumer, unless it has messages.
+/// Returns the offset to which the response moves its consumer, if it is `PULL_OFFSET_MOVED`.
 fn moved_to(response: &RemotingCommand) -> Option<i64> {
     if response.code != response_code::PULL_OFFSET_MOVED {
         return None;
@@ -149,7 +149,7 @@ async fn a_push_consumer_is_sent_back_to_its_first_unprocessed_message() {
     rig.stop().await;
 }
 
-/// Push consumers clear the flag in pulls from a slave, and while their offset is 0.
+/// Push consumers clear the commit flag in pulls from a slave, and while their offset is 0.
 #[tokio::test]
 async fn the_commit_offset_of_a_push_consumer_is_used_without_the_commit_flag() {
     let rig = restarted(true).await;
@@ -160,8 +160,8 @@ async fn the_commit_offset_of_a_push_consumer_is_used_without_the_commit_flag() 
     rig.stop().await;
 }
 
-/// After a restart, the first member to send a heartbeat takes all queues. Their former owner goes on
-/// until it rebalances.
+/// After a restart, the first member to send a heartbeat takes all queues. Their former owner keeps
+/// consuming until it rebalances.
 #[tokio::test]
 async fn a_former_owner_cannot_skip_what_the_new_owner_has_not_processed() {
     let rig = restarted(true).await;
@@ -223,7 +223,7 @@ async fn broadcasting_members_cross_a_fork_one_by_one() {
         join(&first, "first", MessageModel::Broadcasting).await;
         assert_eq!(pull(&first, "T", 15).await, None);
 
-        // It has the same IP address.
+        // The second member has the same IP address as the first.
         let second = rig.client();
         join(&second, "second", MessageModel::Broadcasting).await;
         assert_eq!(pull(&second, "T", 15).await, Some(KEPT));

@@ -48,7 +48,8 @@ fn bodies(response: &RemotingCommand) -> Vec<Vec<u8>> {
     body.collect()
 }
 
-/// A connection whose peer takes little until the test reads from it.
+/// Opens a connection with small socket buffers, which accepts little data until the test reads
+/// from it.
 async fn slow_peer(rig: &TestBroker) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(32 << 10).unwrap();

@@ -259,7 +259,7 @@ async fn waiting_pulls_end_as_usual_after_many_others_were_answered() {
     let [woken, expired, closed] =
         [(&client, 1), (&client, 2), (&gone, 3)].map(|(from, queue)| wait(from, queue, 0, 100_000));
 
-    // More than the table tolerates before it rebuilds its indexes.
+    // Complete so many pulls that the table of waiting pulls rebuilds its indexes.
     for offset in 1..=12 {
         let answered = Vec::from_iter((0..100).map(|_| wait(&client, 0, offset, 90_000)));
         waiting(103).await;

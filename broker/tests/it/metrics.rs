@@ -1,4 +1,4 @@
-//! Metrics with the names of RocketMQ 5.x: what consumer groups still have to do.
+//! Metrics of consumer backlogs, with the names of RocketMQ 5.x.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +73,7 @@ async fn backlogs_are_counted_in_messages_and_in_time() {
     let hours = of("queueing_latency_milliseconds", "pops").unwrap() / HOUR.as_millis() as f64;
     assert!((1.0..1.5).contains(&hours), "{hours}");
 
-    // Zero comes first, so that the first dead letter is an increase.
+    // The counter is exported as zero first, so that the first dead letter shows as an increase.
     let dead = |metrics: &str| {
         let name = "rocketmq_send_to_dlq_messages_total";
         metric(metrics, name, &["consumer_group=\"G\""])

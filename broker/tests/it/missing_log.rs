@@ -35,7 +35,8 @@ async fn a_start_with_a_wrong_log_path_is_refused_and_loses_nothing() {
     assert!(text.contains("the commit log is missing"), "{text}");
     assert!(!wrong_path.exists());
 
-    // The remedy of the error starts an empty log. Even that leaves the old one intact.
+    // Following the remedy in the error message starts an empty log. Even that leaves the old log
+    // intact.
     let (_, queues) = text.rsplit_once("remove the directory ").unwrap();
     fs::remove_dir_all(queues).unwrap();
     let broker = start_broker(wrong_config).await;
@@ -148,7 +149,7 @@ async fn a_master_that_fails_to_copy_its_missing_log_does_not_serve() {
     name_server.shutdown().await;
 }
 
-/// Otherwise the slave would return and truncate the only complete log.
+/// If the master served a partial log, its slave would return and truncate the only complete log.
 #[apply(simulated_test!)]
 async fn a_master_does_not_serve_a_part_of_its_missing_log() {
     let directory = tempfile::tempdir().unwrap();

@@ -20,7 +20,7 @@ use store::{Clock, SystemClock};
 use crate::admin::support::{consumer, property};
 
 const MINUTE: Duration = Duration::from_mins(1);
-/// A poll that ends only because of a message.
+/// A poll time, in milliseconds, so long that only a message ends the poll.
 const LONG: &str = "60000";
 /// Messages of each queue in the tests of fairness.
 const BACKLOG: usize = 100;
@@ -191,7 +191,7 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
         acknowledge(&rig.admin, "G", message).await;
     }
     assert_eq!(committed(&rig, "G", "0").await, "1");
-    // A poll that waits is woken by the messages that come again.
+    // The redelivered messages wake a waiting poll.
     let waiting = rig.client();
     let poll = pop(&waiting, "G", "32", LONG);
     let later = async {
@@ -211,7 +211,7 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
         assert_eq!((message.times, &*message.topic), (1, "%RETRY%G_T"));
         acknowledge(&rig.admin, "G", message).await;
     }
-    // The old handles have no effect, and are no error.
+    // Acknowledging with the old handles succeeds, but has no effect.
     for message in &first {
         acknowledge(&rig.admin, "G", message).await;
     }
@@ -226,7 +226,7 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
     rig.stop().await;
 }
 
-/// The operator asks this before it removes a broker group.
+/// The operator queries the unread messages before it removes a broker group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     let clock = Arc::new(AdjustableClock::default());
@@ -248,7 +248,7 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     acknowledge(&rig.admin, "G", &first[0]).await;
 
     assert_eq!(unread().await, one);
-    // Now it is in the retry topic of this group and topic.
+    // After its lease expires, the message is in the retry topic of this group and topic.
     clock.set_forward(MINUTE);
     eventually("the copy to be safe", async || {
         rig.broker.state.pop_leases.signal().wake();
@@ -264,7 +264,8 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     rig.stop().await;
 }
 
-/// Clients learn late of a new leader, and acknowledge where they got a message.
+/// Clients learn of a new leader late, and send an acknowledgement to the broker that gave them the
+/// message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() {
     let directory = tempfile::tempdir().unwrap();
@@ -299,7 +300,8 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
     master.shutdown().await;
 }
 
-/// Pops until each queue of `T` has given a message. `between` are popped after each pop of `T`.
+/// Pops until each queue of `T` has returned a message. The topics in `between` are popped after
+/// each pop of `T`.
 async fn every_queue_is_served(rig: &TestBroker, queues: usize, between: &[&str]) {
     let mut served = BTreeSet::new();
     for _ in 0..BACKLOG {
@@ -337,7 +339,8 @@ async fn a_consumer_that_pops_two_topics_in_turn_gets_messages_of_all_queues() {
     rig.stop().await;
 }
 
-/// One pop in five begins with the retries, so five queues could get in step with that.
+/// One pop in five begins with the retries. With five queues, that could always coincide with the
+/// turn of the same queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_do_not_always_take_the_turn_of_the_same_queue() {
     let clock = Arc::new(AdjustableClock::default());
@@ -370,7 +373,7 @@ async fn leases_survive_a_restart() {
         .start()
         .await;
 
-    // The consumer goes on with what it has, and nobody gets it a second time.
+    // The consumer keeps its leases, and no message is redelivered.
     acknowledge(&rig.admin, "G", &first[1]).await;
     assert_eq!(bodies(&pop(&rig.admin, "G", "32", LONG).await), ["3"]);
     assert!(pop(&rig.admin, "G", "32", "0").await.is_empty());
@@ -529,7 +532,7 @@ async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
     assert_eq!(counts[&("0".into(), "0".into())], "0", "that of the queue");
     let late = messages("G", &late);
 
-    // The batch is filled with a message that was never handed out.
+    // The batch has the redelivered message, and is filled up with one that was never delivered.
     let seen: Vec<_> = late.iter().map(|m| (&*m.body, m.times)).collect();
     assert_eq!(seen, [("0", 1), ("2", 0)]);
     acknowledge(&rig.admin, "G", &late[0]).await;
@@ -556,7 +559,7 @@ async fn many_consumers_share_a_topic_and_none_gets_what_another_has() {
         consumers.spawn(async move {
             let mut all = Vec::new();
             while left.load(Ordering::SeqCst) > 0 {
-                // A consumer that waits in vain at the end gives up soon.
+                // Use a short poll time, so that a consumer stops soon when no messages are left.
                 for message in pop(&client, "G", "8", "200").await {
                     acknowledge(&client, "G", &message).await;
                     left.fetch_sub(1, Ordering::SeqCst);
@@ -613,7 +616,7 @@ async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
     acknowledge(&rig.admin, "G", &old[1]).await;
     assert_eq!(committed(&rig, "G", "0").await, "1");
 
-    // Nobody has popped since the next reset when the broker stops.
+    // Reset again, and restart the broker before any pop. The reset must survive.
     let fields = [
         fields[0],
         fields[1],
@@ -662,7 +665,7 @@ async fn what_cannot_be_served_is_refused_with_the_code_of_upstream() {
         ("garbage", "T", "0", 1),
         (&*found.handle, "none", "0", 17),
         (&found.handle, "T", "2", 208),
-        // Of another broker, and of no pop.
+        // A handle of another broker, and a handle that no pop has issued.
         (&found.handle.replace("broker-a", "broker-b"), "T", "0", 0),
         ("0 1 60000 0 0 broker-a 0 0", "T", "0", 0),
     ] {
@@ -813,7 +816,7 @@ async fn retries_keep_their_priority_with_separate_retry_queues() {
 
 #[apply(simulated_test!)]
 async fn a_light_queue_is_popped_with_leases_retries_and_dead_letters_across_restarts() {
-    // With the characters of MQTT's topic filters and client ids.
+    // The second name has the special characters of MQTT topic filters and client ids.
     for queue in ["%LMQ%shared", "%LMQ%t%+%#@设备"] {
         let clock = Arc::new(AdjustableClock::default());
         let builder = || {
@@ -1001,7 +1004,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     leap();
     let end = |topic: &str| broker.state.store.max_offset(topic, 0);
     eventually("the retry", async || end("%RETRY%G_T") == 1).await;
-    // Now a consumer comes that pulls.
+    // Now a pull consumer joins the group.
     client
         .heartbeat(&consumer("c", "G", &["T", "%RETRY%G"]))
         .await;
@@ -1016,7 +1019,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     assert_eq!(property(&record, "RETRY_TOPIC").as_deref(), Some("T"));
     assert_eq!(record.reconsume_times, 1);
 
-    // It stops without having handled the message, and the group pops again.
+    // The pull consumer stops without having handled the message, and the group pops again.
     client.remoting.shutdown().await;
     let client = rig.client();
     eventually("the consumer to be gone", async || {
@@ -1226,7 +1229,7 @@ async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retrie
     let clock = Arc::new(AdjustableClock::default());
     let mut rig = rig(&clock).await;
 
-    // The second and third pair come when the name is taken.
+    // The second and third pair are used when the retry topic `%RETRY%G_a_T` exists already.
     let pairs = [("G_a", "T"), ("G", "a_T"), ("G_a", "T")];
     for (number, (group, topic)) in pairs.into_iter().enumerate() {
         rig.admin.create_topic(topic, 2).await;
@@ -1234,7 +1237,7 @@ async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retrie
         let popped = rig.admin.send(pop_request(group, topic, "1", LONG)).await;
         let popped = messages(group, &popped);
         if number == 2 && popped[0].times > 0 {
-            // The first retry came before the new message.
+            // The earlier retry was delivered first, so pop again for the new message.
             rig.admin.send(pop_request(group, topic, "1", LONG)).await;
         }
         clock.set_forward(MINUTE);

@@ -225,7 +225,7 @@ async fn sends_of_both_protocols_share_a_quota_and_wait_before_they_are_refused(
         assert!(begun.elapsed() >= Duration::from_millis(200 + 210));
         assert_eq!(rig.metric("delay_seconds_total", MessagesIn), 0.41);
 
-        // A batch passes as a whole, and those behind it pay.
+        // A batch is admitted as a whole, and later sends are throttled for its excess.
         rig.pass(220);
         assert_eq!(grpc_send(&grpc, 500).await, grpc_code::OK);
         let refused = noisy.call(send("T", 1)).await;
@@ -280,7 +280,8 @@ async fn limited_sends_delay_no_other_topic_and_only_the_acknowledged_are_stored
             assert!(response.remark.as_ref().unwrap().starts_with("[QUOTA]"));
         }
     }
-    // Six at once, then after 0.2, 0.4, 0.6 and 0.8 s, which add up to the longest wait.
+    // Six sends are admitted at once. Four more follow at intervals of 0.2 s, with waits of 0.2,
+    // 0.4, 0.6 and 0.8 s that add up to the longest allowed wait.
     assert!((9..=10).contains(&acknowledged.len()), "{acknowledged:?}");
     assert_eq!(body_lengths(&rig).await, acknowledged);
     let counts = ["charged_total", "refused_requests_total"].map(|of| rig.metric(of, MessagesIn));
@@ -457,7 +458,7 @@ async fn oneway_sends_that_find_no_room_slow_their_connection_and_none_is_lost()
     let pool = &rig.broker.state.pools.throttled_oneway_sends;
     eventually("a full pool", async || pool.try_reserve(LARGE).is_none()).await;
 
-    // This one is charged before it finds no room.
+    // This send is charged to the quota before it finds that there is no room to wait.
     let oneway = quiet.client.oneway(&quiet.address, send("U", LARGE));
     oneway.await.unwrap();
     eventually("all are stored", async || {
@@ -503,7 +504,7 @@ async fn the_quota_of_a_group_limits_its_pulls_pops_and_receives_and_no_other_gr
     assert_eq!(code(deleted), Some(NO_PERMISSION));
     assert!(set_quota(&root, "g", &[(MessagesIn, 1)]).await.is_err());
 
-    // What a deleted group has used is gone with it.
+    // Deleting a group also discards its quota usage.
     root.0
         .delete_subscription_group(&root.1, "g", false)
         .await
@@ -562,7 +563,7 @@ async fn pulls_pops_and_receives_share_a_quota_and_skip_no_message() {
     assert_eq!(rig.metric("delay_seconds_total", MessagesOut), 0.2);
     assert_eq!(rig.metric("charged_total", MessagesOut), 40.0);
 
-    // One message is worth more than any of these polls waits.
+    // With this quota, one message causes a longer wait than any of these polls allows.
     rig.limit("noisy", &[(BytesOut, 1)]).await;
     assert_eq!(offsets(pull(20, 0)).await, (SUCCESS, vec![20]));
     assert_eq!(offsets(pull(21, 15_000)).await, (SYSTEM_BUSY, vec![]));
@@ -649,7 +650,7 @@ async fn only_super_users_change_a_quota_and_other_changes_keep_it() {
         NO_PERMISSION
     );
 
-    // What was used stays, too.
+    // The quota usage survives these changes, too.
     let noisy = rig.remoting("noisy");
     let quiet = rig.remoting("quiet");
     assert_eq!(noisy.call(send("T", 100)).await.code, SUCCESS);
@@ -694,7 +695,7 @@ async fn quotas_hold_on_a_slave_after_a_restart_and_after_a_failover() {
     set_quota(&root, "T", &[(BytesOut, 1)]).await.unwrap();
     set_quota(&root, "g", &[(Connections, 9)]).await.unwrap();
 
-    // Each of these messages is worth hours of the quota.
+    // Each of these messages uses up hours of the quota.
     let limits_sends = async |broker: &Broker| {
         let noisy = client(broker, "noisy", PASSWORD);
         assert_eq!(noisy.call(send("T", 10_000)).await.code, SUCCESS);

@@ -1,8 +1,8 @@
 //! Stores and backups that released versions have written. Every later version must serve them.
 //!
-//! `tests/fixtures/stores/VERSION` has an archive for each layout on disk. Never change those of a
-//! released version, nor the settings and names here. Time and network are simulated, so the
-//! fixtures do not age, and the addresses in them are always free.
+//! `tests/fixtures/stores/VERSION` has an archive for each on-disk layout. Never change the
+//! archives of a released version, nor the settings and names here. Time and network are simulated,
+//! so the fixtures do not age, and the addresses in them are always free.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -33,7 +33,8 @@ use crate::users::{acl, user};
 
 /// When the brokers that write the fixtures start, in milliseconds since 1970.
 const WRITTEN_AT_MS: i64 = 1_000_000_000_000;
-/// All that waits in a fixture is due an hour after it was written.
+/// An age at which nothing is due yet: all pending messages of a fixture are due an hour after it
+/// was written.
 const BEFORE_DUE: Duration = Duration::from_mins(20);
 const AFTER_DUE: Duration = Duration::from_hours(2);
 const LEVEL_OF_AN_HOUR: &str = "17";
@@ -70,8 +71,8 @@ innerClientAuthenticationCredentials={"accessKey":"brokers","secretKey":"brokers
 const CONTROLLER: &str = "127.0.0.1:9878";
 const DLEDGER_PEERS: &str = "n0-127.0.0.1:40911;n1-127.0.0.1:40921;n2-127.0.0.1:40931";
 
-/// The modes whose files differ. A group of `multi-master` has those of `single-master`, and
-/// asynchronous slaves have those of synchronous ones.
+/// The modes whose files differ. A `multi-master` group has the same files as `single-master`, and
+/// asynchronous slaves have the same as synchronous ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Layout {
     SingleMaster,
@@ -152,7 +153,7 @@ fn signed(broker: &Broker, user: &str) -> RecordingClient {
 
 struct RunningGroup {
     names: NameServer,
-    /// The master is the last.
+    /// The brokers of the group; the master is the last one.
     brokers: Vec<Arc<Broker>>,
     clock: Arc<AdjustableClock>,
     /// Connected to the master.
@@ -162,7 +163,8 @@ struct RunningGroup {
 }
 
 impl RunningGroup {
-    /// Returns when the group accepts messages. Its clock begins `age` behind [`WRITTEN_AT_MS`].
+    /// Starts the group, and returns when it accepts messages. Its clock starts `age` after
+    /// [`WRITTEN_AT_MS`].
     async fn start(layout: Layout, directory: &Path, age: Duration) -> Self {
         let names = start_name_server(layout, directory).await;
         let clock = Arc::new(AdjustableClock::default());
@@ -438,14 +440,16 @@ async fn check(layout: Layout, directory: &Path) {
     group.stop().await;
 }
 
-/// Backups use tokio's threads, which the simulation does not have.
+/// Runs `work` on a real tokio runtime. Backups use tokio's threads, which the simulation does not
+/// have.
 fn outside_simulation(work: impl AsyncFnOnce() + Send) {
     std::thread::scope(|scope| {
         scope.spawn(|| tokio::runtime::Runtime::new().unwrap().block_on(work()));
     });
 }
 
-/// A simulated test has another working directory.
+/// Returns the absolute path of the fixtures, because a simulated test has another working
+/// directory.
 fn fixtures() -> PathBuf {
     Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("tests/fixtures/stores")
 }
@@ -484,7 +488,8 @@ async fn check_stores(layout: Layout) {
     for directory in unpacked(layout.name()) {
         eprintln!("checking {}", directory.path().display());
         if layout == Layout::Failover {
-            // Without its table, the controller would learn the group from the brokers.
+            // Check the controller before the brokers start, because without its table it would
+            // learn the group from them.
             let names = start_name_server(layout, directory.path()).await;
             let admin = harness::admin_client(names.address().to_string());
             let known = eventually("a controller", async || admin.controller_groups().await).await;

@@ -52,8 +52,8 @@ async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
         .client
         .set_handler(|_, _| Some(RemotingCommand::response(response_code::SUCCESS)));
     let register = async {
-        // A connection's requests are read in their order, so the broker has the reply when it
-        // answers this one.
+        // The requests of a connection are read in order, so the broker has the reply once it
+        // responds to this next request.
         let next = RemotingCommand::request(request_code::GET_BROKER_CONFIG);
         consumer.call(next).await;
         producer.call(heartbeat("10.0.0.1@new")).await
@@ -107,7 +107,7 @@ async fn a_reply_finds_the_producer_through_any_master() {
         let properties = pushed.ext("properties").unwrap();
         assert!(properties.contains("CORRELATION_ID\u{1}7\u{2}"));
         assert!(properties.contains("PUSH_REPLY_TIME\u{1}"));
-        // It is kept where the consumer sent it.
+        // The reply is stored on the broker to which the consumer sent it.
         let queue = broker.state.store.find_queue("test_REPLY_TOPIC", 0);
         assert_eq!(queue.unwrap().max_offset(), 1);
     }
@@ -121,7 +121,7 @@ async fn a_reply_finds_the_producer_through_any_master() {
 
 #[apply(simulated_test!)]
 async fn a_reply_is_passed_on_in_the_name_of_its_sender() {
-    // The first master may not check users yet.
+    // Also cover a first master that does not authenticate users yet.
     for is_enforcing in [true, false] {
         let directory = tempfile::tempdir().unwrap();
         let names = name_server(directory.path()).await;
@@ -148,7 +148,7 @@ async fn a_reply_is_passed_on_in_the_name_of_its_sender() {
         let direct = add_user(&knows, "replier", &allowed).await;
         assert!(consumer.call(reply("asks", "body")).await.is_success());
 
-        // Only a broker can say that it has stored a reply already.
+        // Only a broker may mark a reply as already stored. A client's mark is ignored.
         let stored = || knows.state.store.max_offset("test_REPLY_TOPIC", 0).max(0);
         assert_eq!(stored(), 0);
         let marked = reply("asks", "body").with_ext("passedOn", "true");

@@ -98,7 +98,7 @@ async fn begin_scale_in(
     send_back
 }
 
-/// Otherwise a message that always fails would keep a scale-in from ending.
+/// If the broker kept the retries, a message that always fails would keep a scale-in from ending.
 #[apply(simulated_test!)]
 async fn a_read_only_broker_leaves_retries_and_dead_letters_to_another_group() {
     let directory = tempfile::tempdir().unwrap();
@@ -170,7 +170,8 @@ async fn assert_unanswered(rig: &TestBroker, send_back: &RemotingCommand, reason
     }
 }
 
-/// After a timeout, it would close its connection and so leave its group.
+/// Without a response, the Java client would time out, close its connection, and so leave its
+/// group.
 #[apply(simulated_test!)]
 async fn a_member_with_the_java_client_is_told_that_its_send_back_has_failed() {
     let rig = TestBroker::start().await;

@@ -1,5 +1,5 @@
-//! Topics, groups, offsets, progress and deletions follow from the log alone: on a slave, and on a
-//! volume that has nothing else.
+//! Topics, groups, offsets, delivery progress and deletions are restored from the log alone: on a
+//! slave, and on a volume that has nothing else.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use crate::ha::support::{SEGMENT, config, has_slave, level, master, points_at, slave};
 use crate::support::TestClient;
 
-/// Creates the topic "T" and the group "G", sends messages, and commits the offset behind them.
+/// Creates the topic "T" and the group "G", sends messages, and commits the offset past them.
 async fn consume(client: &RecordingClient, messages: i64) {
     client.create_topic("T", 1).await;
     client.create_group("G").await;
@@ -179,7 +179,8 @@ async fn offsets_that_another_program_has_written_replace_those_of_the_log() {
     let of_upstream = r#"{"offsetTable":{"T@G":{0:4}}}"#.to_owned();
     for (text, expected) in [(edited, 2), (of_upstream, 4)] {
         fs::write(&file, text).unwrap();
-        // The second start finds the file as this broker has written it, and an older snapshot.
+        // The second start finds the offset file as this broker has written it, and an older
+        // snapshot in the log.
         for _ in 0..2 {
             let broker = TestBroker::builder().directory(directory).start().await;
             assert_eq!(offset(&broker.broker), Some(expected));
@@ -356,7 +357,7 @@ async fn a_recall_succeeds_only_if_the_slave_of_a_synchronous_master_has_it() {
         let fields = [("topic", "T"), ("recallHandle", handle)];
         client.call(code::RECALL_MESSAGE, &fields).await.code
     };
-    // The second one is that of a client that repeats its request.
+    // The second recall stands for a client that retries its request.
     for _ in 0..2 {
         assert_eq!(recall(&handles[0]).await, response_code::SUCCESS);
     }
@@ -448,7 +449,7 @@ async fn a_log_that_ends_within_a_batch_of_due_messages_delivers_each_once() {
         for n in 0..MESSAGES {
             first.admin.produce("T", 0, &n.to_string(), delay).await;
         }
-        // All are due at the next start.
+        // All messages are due at the next start.
         let directory = first.stop().await;
         clock.set_forward(Duration::from_hours(2));
         let second = start().directory(directory).start().await;

@@ -12,8 +12,8 @@ use protocol::{RemotingCommand, json, request_code as code, response_code};
 
 use crate::ha::support::{master, points_at, slave};
 
-/// The mapping of the topic `S` as Java writes it: of six queues, these are the physical queues 0,
-/// 1 and so on.
+/// Returns the mapping of the topic `S` as Java writes it. The topic has six logical queues; those
+/// in `logical` map to the physical queues 0, 1 and so on.
 pub(crate) fn mapping(broker: &str, epoch: i64, logical: &[i32]) -> String {
     let queue = |(physical, logical): (usize, &i32)| {
         format!(
@@ -27,7 +27,7 @@ pub(crate) fn mapping(broker: &str, epoch: i64, logical: &[i32]) -> String {
     )
 }
 
-/// The same, after each queue was moved here from another broker.
+/// Like [`mapping`], after each queue was moved here from another broker.
 fn remapped(epoch: i64, logical: &[i32]) -> String {
     let before = r#"[{"bname":"broker-b","endOffset":7,"gen":0,"queueId":0},{"#;
     mapping("broker-a", epoch, logical).replace("[{", before)

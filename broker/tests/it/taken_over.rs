@@ -145,7 +145,8 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
     let subscription = "4";
     let with_commit = "5";
     assert_eq!(next(with_commit, "100").await.as_deref(), Some("2"));
-    // Without such a commit the offset may be a wish to begin at the end.
+    // Unless the committed offset is beyond the queue, too, the consumer may just want to start at
+    // the end.
     assert_eq!(next(with_commit, "5").await.as_deref(), Some("5"));
     assert_eq!(next(subscription, "100").await.as_deref(), Some("5"));
     broker.shutdown().await;

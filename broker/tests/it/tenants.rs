@@ -24,7 +24,7 @@ use crate::{accounts, fields, users};
 
 mod grpc;
 
-/// Is in the owner's messages, and in names that the neighbour is never told.
+/// A marker in the owner's messages, and in names that are never revealed to the neighbour.
 const SECRET: &str = "SECRET";
 const PASSWORD: &str = "password";
 const ADMINISTRATOR: &str = "administrator";
@@ -36,7 +36,7 @@ const POP_RETRIES: &str = "%RETRY%shop_blue_ledger";
 const PULL_RETRIES: &str = "%RETRY%shop_blue";
 const CLIENT: &str = "owner-client";
 
-/// Its names give the same name of a retry topic as the owner's.
+/// The other tenant. Its topic and group names combine to the same retry topic name as the owner's.
 const NEIGHBOUR: &str = "the-neighbour";
 const NEIGHBOURS_TOPIC: &str = "blue_ledger";
 const NEIGHBOURS_GROUPS: [&str; 2] = ["shop", "shop_blue_ledger"];
@@ -51,7 +51,7 @@ const OWNERS_TOPICS: [&str; 6] = [
     "%LMQ%ledger",
 ];
 
-/// Topics with the messages or the state of other topics.
+/// System topics that hold messages or state of other topics.
 const INTERNAL_TOPICS: [&str; 10] = [
     "SCHEDULE_TOPIC_XXXX",
     "rmq_sys_wheel_timer",
@@ -71,7 +71,7 @@ enum AccessControl {
     Users,
 }
 
-/// A connection of a user. It keeps the broker's requests, and answers them with success.
+/// A user's connection. It records the broker's requests and answers them with success.
 struct SigningClient {
     recording: RecordingClient,
     credentials: Credentials,
@@ -129,13 +129,13 @@ fn half_message() -> RemotingCommand {
     send_request(TOPIC, 0, 1, properties, SECRET.as_bytes()).with_ext("f", "4")
 }
 
-/// A broker on which the owner has one of everything.
+/// A broker on which the owner has one resource of every kind.
 struct TenantBroker {
     broker: Arc<Broker>,
     grpc_port: u16,
     owner: SigningClient,
     administrator: SigningClient,
-    /// Of a message that the owner has on lease, and of one that waits for its time.
+    /// The receipt handle of a message that the owner has popped and not acknowledged.
     lease: String,
     recall_handle: String,
     _directory: TempDir,
@@ -146,7 +146,7 @@ impl TenantBroker {
         Self::start_granting(kind, &[], change).await
     }
 
-    /// The neighbour also has all permissions on these topics.
+    /// Like `start`, but also grants the neighbour all permissions on these topics.
     async fn start_granting(
         kind: AccessControl,
         topics: &[&str],
@@ -251,7 +251,8 @@ impl TenantBroker {
                 .await;
         }
 
-        // The group has read this retry. Otherwise the broker would move it in the background.
+        // Mark this retry message as consumed. Otherwise the broker would move it in the
+        // background.
         owner.join(CLIENT, GROUP, TOPIC).await;
         let retry = send_request(PULL_RETRIES, 0, 1, "", SECRET.as_bytes());
         owner.ok(retry).await;
@@ -267,7 +268,7 @@ impl TenantBroker {
         })
         .await;
 
-        // The retry, and the second message.
+        // Pop both the retry message and the second message.
         let both = pop(GROUP, TOPIC, "3600000").with_ext("maxMsgNums", "2");
         let popped = owner.ok(both).await;
         let [time, revive] = ["popTime", "reviveQid"].map(|name| popped.ext(name).unwrap());
@@ -301,7 +302,7 @@ impl TenantBroker {
         found
     }
 
-    /// Everything that belongs to the owner, or to all, by what it is.
+    /// A snapshot of all state that belongs to the owner or is shared, keyed by the kind of state.
     fn owners_state(&self) -> BTreeMap<String, String> {
         let state = &self.broker.state;
         let metadata = &state.metadata;
@@ -351,7 +352,7 @@ impl TenantBroker {
         all
     }
 
-    /// Returns the parts of the owner's state that differ from `before`, and updates that.
+    /// Returns the parts of the owner's state that differ from `before`, and updates `before`.
     fn changes(&self, before: &mut BTreeMap<String, String>) -> Vec<String> {
         let now = self.owners_state();
         let changed = now.iter().filter(|(name, value)| before[*name] != **value);
@@ -413,7 +414,7 @@ fn generated(code: i32, names: &RequestNames<'_>) -> RemotingCommand {
         }
     }
 
-    // Java's tools name a topic, which need not be that of the message.
+    // Java's tools also send a topic, which need not be the message's topic.
     if let code::VIEW_MESSAGE_BY_ID | code::END_TRANSACTION | code::CONSUME_MESSAGE_DIRECTLY = code
     {
         command = command.with_ext("topic", names.topic);
@@ -426,7 +427,7 @@ fn generated(code: i32, names: &RequestNames<'_>) -> RemotingCommand {
         _ => body,
     };
 
-    // Only values of JSON are renamed: the key `"c"` is followed by a colon.
+    // Replace only JSON values. The key `"c"` stays, because a colon follows it.
     let body = ["T", "G", "c"].iter().fold(body.to_owned(), |body, old| {
         body.replace(
             &format!(":\"{old}\""),
@@ -451,10 +452,12 @@ fn name_pairs() -> impl Iterator<Item = (&'static str, &'static str)> {
     })
 }
 
-/// Sends all generated requests as this user. Returns what they showed or changed of the owner's.
+/// Sends all generated requests as this user. Returns which of them revealed or changed the owner's
+/// data.
 async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
-    /// They have names that select nothing of the owner's: beside a filter whose syntax is checked,
-    /// as the origin of a returned message, or to leave groups out of a minimum.
+    /// Requests in which a name selects none of the owner's data. The name only accompanies a
+    /// filter whose syntax is checked, gives the origin of a message that is sent back, or excludes
+    /// groups from a minimum.
     const IGNORED_NAMES: [i32; 3] = [
         code::CHECK_CLIENT_CONFIG,
         code::CONSUMER_SEND_MSG_BACK,
@@ -467,10 +470,10 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
     let records = rig.owners_records();
     let mut codes: Vec<i32> = served().chain(SERVED_DIRECTLY).collect();
 
-    // A reset of offsets would end the lease before it is acknowledged.
+    // Acknowledge first, because an offset reset would end the lease.
     codes.sort_by_key(|code| *code != code::ACK_MESSAGE);
 
-    // These come last, because other requests would fail after them.
+    // Deletions and bans come last, because other requests would fail after them.
     codes.sort_by_key(|code| ["DELETE", "FORBIDDEN"].map(|word| code::name(*code).contains(word)));
     let mut findings = BTreeSet::new();
     let mut state = rig.owners_state();
@@ -502,7 +505,8 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
             };
             let names_owner = OWNERS_TOPICS.into_iter().chain([GROUP]).any(is_named);
 
-            // Names that a request does not use must not count for it.
+            // Add the neighbour's own names where the request has none. A name that the request
+            // does not use must not authorize it.
             for (name, own) in [
                 ("topic", NEIGHBOURS_TOPIC),
                 ("consumerGroup", NEIGHBOURS_GROUPS[0]),
@@ -687,7 +691,7 @@ async fn light_queues_and_replies_need_the_permissions_of_a_send() {
             .ok(send("%RETRY%shop", light, b"a").with_ext("j", "99"))
             .await;
 
-        // A reply is delivered in any case, but stored only as a send would be.
+        // A reply is always delivered, but stored only if the user may send to its topic.
         let stored = || rig.broker.state.store.max_offset(NEIGHBOURS_TOPIC, 0);
         for (properties, body, expected) in [(light, "a", 0), ("", "", 0), ("", "a", 1)] {
             let properties = format!("{properties}REPLY_TO_CLIENT\u{1}c\u{2}");
@@ -738,7 +742,7 @@ async fn only_super_users_read_the_topics_in_which_messages_of_other_topics_wait
             let pull = harness::pull_request(group, topic, 0, 0, "*", 0);
             assert!(!is_refused(rig.administrator.send(pull).await), "{topic}");
 
-            // Monitoring needs no messages.
+            // Monitoring requests reveal no messages, so they are allowed.
             neighbour.ok(generated(code::GET_MAX_OFFSET, &names)).await;
         }
 

@@ -1,4 +1,4 @@
-//! Access control with the users of 5.3.
+//! Access control with the users of RocketMQ 5.3.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub(crate) fn acl(name: &str, entries: &[(&str, &str, &str)]) -> AclInfo {
     }
 }
 
-/// The reason of a refusal; empty if the request succeeded.
+/// Returns the reason why the request was rejected, or an empty string if it succeeded.
 async fn refusal(client: &TestClient, request: RemotingCommand) -> String {
     let response = client.call(request).await;
     match response.code {
@@ -86,7 +86,8 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     root.create_user(&at, &user("billing", "secret"))
         .await
         .unwrap();
-    // `mqadmin -c` sends it to every broker of a group, so the master may get it twice.
+    // `mqadmin -c` sends the request to every broker of a group, so the master may receive it
+    // twice.
     root.create_user(&at, &user("billing", "secret"))
         .await
         .unwrap();
@@ -143,7 +144,7 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     let seen = root.acls(&at, "User:billing", "Topic:").await.unwrap();
     assert_eq!(seen, [acl_as_answered()]);
 
-    // What was remembered for the connection is forgotten when the rules change.
+    // The decisions cached for the connection are discarded when the rules change.
     let denied = acl("billing", &[("Topic:orders", "Pub", "Deny")]);
     root.grant(&at, &denied).await.unwrap();
     let said = refusal(&billing, send("orders")).await;
@@ -192,7 +193,7 @@ async fn a_slave_has_the_users_of_its_master_and_passes_changes_on() {
     assert!(of(&first, "two"), "the master made the change");
     eventually("the slave has it, too", async || of(&second, "two")).await;
 
-    // A user who may not do this cannot do it through the slave.
+    // A user who may not make this change at the master cannot make it through the slave either.
     let (one, at) = admin(&second, "one", "secret");
     assert!(one.delete_user(&at, "two").await.is_err());
     assert!(of(&first, "two"));
@@ -229,7 +230,7 @@ async fn a_promoted_slave_has_the_revocation_that_it_has_not_asked_for_yet() {
 
     let users = first.state.metadata.users.snapshot().users;
     assert_eq!(users.len(), 1);
-    // With other credentials the log cannot be read, and the file counts.
+    // With other credentials the log cannot be decrypted, so the broker falls back to the file.
     for secret in ["inner", "rotated", "inner"] {
         let mut promoted = secured(config(&dir.join("slave1")));
         promoted.inner_client_authentication_credentials = RedactedString(format!(
@@ -267,7 +268,7 @@ async fn users_in_the_log_stay_readable_while_the_password_of_the_brokers_change
         (2, Some(1), false),
         // A member that has not restarted yet is elected after one that has.
         (1, Some(2), false),
-        // Equal users are encrypted again, too, because the former password will be removed.
+        // Unchanged users are re-encrypted too, because the previous password will be removed.
         (2, Some(1), true),
         (2, None, false),
     ] {
@@ -429,7 +430,7 @@ async fn the_permissions_of_accounts_are_not_dropped_for_users_without_any() {
     assert!(error.contains("Set authorizationEnabled=true"), "{error}");
 }
 
-/// Keeps the requests that it gets.
+/// A name server that records the requests it receives.
 #[derive(Default)]
 struct RecordingNameServer(runtime::sync::Mutex<Vec<RemotingCommand>>);
 

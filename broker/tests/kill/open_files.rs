@@ -12,14 +12,14 @@ use tokio::net::TcpStream;
 use crate::common::process::BrokerProcess;
 
 const LOW_LIMIT: usize = 256;
-/// More than [`LOW_LIMIT`].
+/// The number of clients in a test, which exceeds [`LOW_LIMIT`].
 const CROWD: usize = 270;
 const TOPIC: &str = "T";
 
 struct LimitedBroker {
     address: String,
     http_port: u16,
-    /// The VIP channel, replication, gRPC and HTTP.
+    /// The ports of the VIP channel, replication, gRPC and HTTP.
     other_ports: [u16; 4],
     _process: BrokerProcess,
     _directory: tempfile::TempDir,
@@ -50,7 +50,8 @@ impl LimitedBroker {
         }
     }
 
-    /// A connected client whose first request was answered; `None` if the broker has refused it.
+    /// Connects a client and sends its first request. Returns `None` if the broker refuses the
+    /// client.
     async fn connect(&self, first_request: RemotingCommand) -> Option<RemotingClient> {
         let client = RemotingClient::default();
         // After a longer wait, the broker would make room by closing idle connections.
@@ -146,7 +147,8 @@ async fn silent_connections_to_one_port_keep_out_neither_clients_nor_files() {
         for _ in 0..CROWD {
             crowd.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
         }
-        // The broker has accepted most of them when it closes the first one to make room.
+        // When the broker closes the first connection to make room, it has accepted most of the
+        // others.
         let mut greeting = Vec::new();
         let closing = tokio::time::timeout(TIMEOUT / 4, crowd[0].read_to_end(&mut greeting));
         assert!(closing.await.is_ok(), "port {port} has no limit");

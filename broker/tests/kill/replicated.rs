@@ -18,7 +18,7 @@ use crate::common::load::{
 use crate::common::process::BrokerProcess;
 
 const SENDERS: u64 = 8;
-/// Acknowledged messages before each kill.
+/// The number of messages that are acknowledged before each kill.
 const ACKNOWLEDGED_BEFORE_KILL: u64 = 300;
 
 struct TestBroker {
@@ -139,8 +139,8 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
 
     for round in 0..env_number("ROCKETCLUSTER_KILLS").unwrap_or(4) {
         load.acknowledged(100 + rng.u64(..400)).await;
-        // Waits for a slave that follows; otherwise the measured lag would be that of an earlier
-        // kill.
+        // Wait until the slave is replicating. Otherwise the measured lag would stem from an
+        // earlier kill.
         let begun = Instant::now();
         eventually("the slave follows", async || {
             let status = admin.ha_status(&master.address).await;
@@ -203,7 +203,8 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
     names.shutdown().await;
 }
 
-/// Number of acknowledged messages that are missing. In each queue they must be the last ones.
+/// Returns the number of acknowledged messages that are missing. They must be the last ones of
+/// their queues.
 fn lost_tail(seen: &AcknowledgedMessages, found: &FoundMessages) -> usize {
     let mut lost = 0;
     for (body, (queue, offset)) in seen {

@@ -17,7 +17,7 @@ use crate::common::process::BrokerProcess;
 
 const SENDERS: u64 = 8;
 const ROUNDS: u64 = 3;
-/// Acknowledged messages before a kill, plus a number that depends on the round.
+/// The minimum number of acknowledged messages before a kill. Each round adds a different number.
 const ACKNOWLEDGED_BEFORE_KILL: u64 = 400;
 
 /// Writes the broker's properties. Returns the file and the broker's address.
@@ -53,7 +53,7 @@ async fn storm(flush: &str) {
     check(flush, &acknowledged, &read_all(&address).await);
 }
 
-/// The topic of a message is as safe as the message itself.
+/// An auto-created topic is as durable as the message that created it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_that_an_acknowledged_send_made_is_there_after_a_kill() {
     for round in 0..ROUNDS {
@@ -85,7 +85,8 @@ async fn kill_under_load_loses_nothing_acknowledged_with_sync_flush() {
     storm("SYNC_FLUSH").await;
 }
 
-/// The number of delayed messages in this test. Kills come when certain parts of them have arrived.
+/// The number of delayed messages in this test. The broker is killed after certain numbers of them
+/// have been delivered.
 const DELAYED: usize = 300;
 const KILLED_AT: [usize; 2] = [1, DELAYED / 2];
 
@@ -159,7 +160,7 @@ async fn the_files_have_all_confirmed_changes_after_a_stop_or_an_export() {
     create("killed").await;
     assert!(!export().status.success(), "the store is in use");
     broker.kill();
-    // As if the kill had come before the files were written.
+    // Restore the old files, as if the broker had been killed before it wrote them.
     for (file, text) in files.iter().zip(before) {
         fs::write(file, text).unwrap();
     }

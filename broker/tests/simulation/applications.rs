@@ -1,6 +1,6 @@
-//! Features whose promise spans several requests. An application makes its requests while the
-//! faults of an episode happen, and checks their effect after the repair. It gives up if it cannot
-//! know whether a request has had an effect.
+//! Tests features whose guarantee spans several requests. An application makes its requests during
+//! the faults of an episode, and checks their effect after the repair. It gives up if it cannot
+//! know whether a request has taken effect.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::client::{REQUEST_TIMEOUT, messages, remoting_client};
 use crate::session::{RETRY_PAUSE, Session, bodies};
 use crate::topology::group_name;
 
-/// Longer than any episode.
+/// An invisible time that is longer than any episode.
 const INVISIBLE_MS: &str = "600000";
 const LONG_POLL_MS: u64 = 15_000;
 const COMMIT: &str = "8";
@@ -53,12 +53,12 @@ impl Application {
         Self::ExpireLiteTopic,
     ];
 
-    /// Whether it takes longer than the rest of a history.
+    /// Whether the application takes longer than the rest of a history.
     pub(crate) fn is_slow(self) -> bool {
         matches!(self, Self::ExpireLiteTopic)
     }
 
-    /// Returns whether it has come as far as its checks.
+    /// Runs the application, and returns whether it reached its checks.
     pub(crate) async fn run(self, mut session: Session) -> bool {
         tracing::info!("{} is {self:?}", session.name);
         let result = match self {
@@ -188,7 +188,7 @@ async fn send_back(session: &mut Session) -> Result<()> {
     session.create_group(json!({})).await?;
     for (prefix, level) in levels {
         let sent = session.send(prefix, &[]).await?;
-        // An asynchronous master shows a message only when its slave has it.
+        // An asynchronous master makes a message visible only once its slave has it.
         let offset = sent.ext("queueOffset").unwrap().parse()?;
         let pull = harness::pull_request(&session.name, &session.name, 0, offset, "*", 2_000);
         session.call(pull).await?;
@@ -271,7 +271,8 @@ async fn answer_check(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// A poll that has begun before a planned change, or after any fault, gets the next message at once.
+/// A long poll that began before a planned change, or after any fault, receives the next message
+/// immediately.
 async fn long_poll(session: &mut Session) -> Result<()> {
     session.update_topic("1", "").await?;
     session.create_group(json!({})).await?;
@@ -351,7 +352,8 @@ async fn expire_lite_topic(session: &mut Session) -> Result<()> {
     sleep(Duration::from_secs(70)).await;
     session.expect_messages(&queue, &[]).await;
     session.send("new", &[("__LITE_TOPIC", "a")]).await?;
-    // Until the master has removed its offsets and leases, the queue keeps its numbering.
+    // The queue keeps its numbering until the master has removed the queue's consumer offsets and
+    // leases.
     let admin = &session.clients.admin;
     let address = &session.address;
     let offset = harness::eventually("the new message is visible", async || {
@@ -365,7 +367,8 @@ async fn expire_lite_topic(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// The first message is acknowledged during the faults, and the second stays on lease.
+/// Consumes in order. The first message is acknowledged during the faults, and the second stays in
+/// flight.
 async fn consume_in_order(
     session: &mut Session,
     properties: &[(&str, &str)],

@@ -1,4 +1,5 @@
-//! Compares a cluster without faults with the ledger. An `Err` may pass with time; a panic is final.
+//! Compares a repaired cluster with the ledger. A check that returns `Err` may succeed on a retry,
+//! whereas a panic is final.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +17,13 @@ use crate::topology::{Mode, group_name};
 
 const PULL_BATCH: i32 = 1_024;
 
-/// What a member shows.
+/// The data that one member serves.
 #[derive(Debug, Default, PartialEq)]
 struct ReplicaContent {
     queues: BTreeMap<Queue, Vec<MessageId>>,
     offset: Option<i64>,
     resources: BTreeSet<(ResourceKind, String)>,
-    /// The number of messages of each topic among the resources.
+    /// The number of messages in each topic that is a resource in the ledger.
     topic_sizes: BTreeMap<String, usize>,
 }
 
@@ -88,7 +89,7 @@ pub(crate) async fn settled_master(
     Ok(master.clone())
 }
 
-/// The member has every key of the compacted topic.
+/// Checks that the member has every key of the compacted topic.
 pub(crate) async fn check_keys(clients: &Clients, group: u8, address: &str) -> Result<()> {
     let admin = &clients.admin;
     let expected = clients.ledger.lock().group(group).keys;
@@ -122,7 +123,7 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
             let pull = admin.pull(address, topic, queue_id, queue.len() as i64, PULL_BATCH);
             let (messages, mut header) = pull.await?;
 
-            // A file goes a moment before its queue entries.
+            // A log file is deleted shortly before its queue entries.
             if let Some(first) = messages.first() {
                 header.min_offset = first.queue_offset;
             }
@@ -158,7 +159,7 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
         }
     }
 
-    // Unlike the question for one offset, this is never forwarded.
+    // Unlike the query for a single offset, this request is never forwarded.
     let request = harness::request(protocol::request_code::GET_ALL_CONSUMER_OFFSET, &[]);
     let table = harness::json_body(&admin.call(address, request).await?);
     let offset =
@@ -204,8 +205,8 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
     Ok(content)
 }
 
-/// Lets the consumers continue at the ends of their queues, so that no fork of this episode sends
-/// them back in a later one.
+/// Pulls at the end of each queue, so that a log fork from this episode does not rewind the
+/// consumers in a later episode.
 async fn cross_forks(clients: &Clients, group: u8, master: &str) -> Result<()> {
     for consumers in ["readers", &consumer_group(group)] {
         for (topic, queue_id) in &QUEUES[..2] {
@@ -217,7 +218,7 @@ async fn cross_forks(clients: &Clients, group: u8, master: &str) -> Result<()> {
     Ok(())
 }
 
-/// `groups` has the addresses of each group's members.
+/// Checks all members against the ledger. `groups` has the addresses of each group's members.
 pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<()> {
     for (group, members) in (0..).zip(groups) {
         let master = settled_master(clients, group, members).await?;

@@ -18,13 +18,14 @@ use crate::topology::{NAME_SERVER_PORT, PASSWORD, ServerId, Topology, USER, grou
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const SEND_ATTEMPTS: usize = 3;
 const ROUTE_LIFETIME_MS: u64 = 30_000;
-/// Enough for a history to fill some files of the log, and so to need snapshots of the state.
+/// The maximum padding of a message body. With it, a history fills several log files and so needs
+/// state snapshots.
 pub(crate) const MAX_PADDING: usize = 2_000;
 pub(crate) const POLL_MS: u64 = 1_000;
 pub(crate) const HALF_MESSAGE_PROPERTIES: &str = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}producers\u{2}";
 pub(crate) const INVISIBLE_MS: u64 = 10_000;
 
-/// Each broker group has a consumer group of its own, so that a misdirected commit shows.
+/// Each broker group has its own consumer group, so that a commit at the wrong group is detected.
 pub(crate) fn consumer_group(group: u8) -> String {
     format!("consumers-of-{group}")
 }
@@ -55,7 +56,7 @@ fn client_of(user: &str, topology: Topology) -> RemotingClient {
     })
 }
 
-/// The address of a broker, which a client may have kept since it was the master's.
+/// The address of a broker. A client may still use it after the broker has stopped being master.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub(crate) group: u8,
@@ -68,7 +69,7 @@ pub(crate) struct Clients {
     pub(crate) admin: AdminClient,
     producer: RemotingClient,
     consumer: RemotingClient,
-    /// The masters of the last route, and when it expires.
+    /// The masters in the cached route, and the time at which the route expires.
     route: Mutex<(Vec<String>, u64)>,
 }
 
@@ -86,7 +87,7 @@ impl Clients {
         }
     }
 
-    /// The response to a consumer, if it is a success.
+    /// Sends a request as a consumer, and returns the response if it is a success.
     pub(crate) async fn call(
         &self,
         target: &Target,
@@ -98,7 +99,7 @@ impl Clients {
         response.await.ok().filter(RemotingCommand::is_success)
     }
 
-    /// `None` if there is no connection, so that nothing was sent.
+    /// Sends a request. Returns `None` if there is no connection, in which case nothing was sent.
     pub(crate) async fn try_invoke(
         &self,
         address: &str,
@@ -120,7 +121,8 @@ impl Clients {
             Err(error) => return SendOutcome::Unknown(error.to_string()),
         };
 
-        // Producers take these for "stored". With fixed roles they promise only one copy.
+        // Producers treat these codes as "stored". With fixed roles, the codes guarantee only one
+        // copy.
         let is_stored = [
             response_code::FLUSH_DISK_TIMEOUT,
             response_code::SLAVE_NOT_AVAILABLE,
@@ -158,8 +160,8 @@ impl Clients {
             .with_ext("g", runtime::time::unix_ms().to_string())
     }
 
-    /// A send of an asynchronous producer, which waits for no earlier response. `None` if it
-    /// cannot connect.
+    /// Sends a message like an asynchronous producer, without waiting for earlier responses.
+    /// Returns `None` if it cannot connect.
     pub(crate) async fn send_pipelined(
         &self,
         target: &Target,
@@ -168,7 +170,8 @@ impl Clients {
         self.send_padded(target, queue, None).await
     }
 
-    /// The same with this many bytes of padding in the body, or a random number of them.
+    /// Sends a pipelined message with this many bytes of padding in its body, or with a random
+    /// amount.
     pub(crate) async fn send_padded(
         &self,
         target: &Target,
@@ -197,7 +200,8 @@ impl Clients {
         Some(outcome)
     }
 
-    /// A user without permissions gets none from the broker that forwards for it.
+    /// Checks that a user without permissions cannot send, even through a broker that forwards the
+    /// request.
     pub(crate) async fn send_unauthorized(&self, target: &Target) {
         let known = self.ledger.lock().group(target.group).resources.clone();
         let users = known.keys().filter(|(kind, _)| *kind == ResourceKind::User);
@@ -214,7 +218,7 @@ impl Clients {
         }
     }
 
-    /// Asks for a planned change to this member.
+    /// Requests a planned change that makes this member the master.
     pub(crate) async fn promote(&self, target: &Target) -> anyhow::Result<()> {
         let admin = &self.admin;
         let name = group_name(target.group);
@@ -252,7 +256,7 @@ impl Clients {
         Some(masters)
     }
 
-    /// A send of a synchronous producer: by its cached route, and with its retries.
+    /// Sends a message like a synchronous producer, with a cached route and with retries.
     pub(crate) async fn send_routed(&self, name_server: ServerId) {
         if self.route.lock().1 <= now_ms()
             && let Some(masters) = self.masters(name_server).await
@@ -322,7 +326,8 @@ impl Clients {
         self.ledger.lock().sends[id].outcome = outcome;
     }
 
-    /// Whether the decision is confirmed. `sent` is the response to the half message.
+    /// Ends a transaction, and returns whether the broker confirmed the decision. `sent` is the
+    /// response to the half message.
     pub(crate) async fn end_transaction(
         &self,
         target: &Target,
@@ -341,7 +346,7 @@ impl Clients {
         ended.await.is_some()
     }
 
-    /// Waits for the messages behind the last one that any consumer has seen.
+    /// Long-polls for the messages after the last one that any consumer has seen.
     pub(crate) async fn pull(&self, target: &Target, queue: Queue) {
         let offset = {
             let mut ledger = self.ledger.lock();
@@ -410,7 +415,7 @@ impl Clients {
             let ack = request(code::ACK_MESSAGE, &queue).with_ext("offset", offset.to_string());
             let response = self.call(target, ack.with_ext("extraInfo", handle)).await;
 
-            // As upstream, ACK_MESSAGE also succeeds after the invisible time, which ends by the
+            // As in upstream, ACK_MESSAGE succeeds even after the invisible time has expired on the
             // master's wall clock.
             let mut ledger = self.ledger.lock();
             let latest_ms = runtime::time::unix_ms() + ledger.expectations.clock_lead_ms;
@@ -421,7 +426,7 @@ impl Clients {
         }
     }
 
-    /// Commits the end that queue 0 had at the last audit.
+    /// Commits the end offset that queue 0 had at the last audit.
     pub(crate) async fn commit_offset(&self, target: &Target) {
         let offset = self.audited_end(target.group);
         let address = &target.address;
@@ -469,7 +474,8 @@ impl Clients {
         audited.map_or(0, Vec::len) as i64
     }
 
-    /// A broker may refuse these questions, but not answer with less than all members once had.
+    /// Queries the consumer offset and the queue's end. A broker may reject these queries, but must
+    /// not return a lower offset than all members once had.
     pub(crate) async fn query_offsets(&self, target: &Target) {
         let address = &target.address;
         let group = consumer_group(target.group);
@@ -482,7 +488,7 @@ impl Clients {
         }
 
         let audited = self.audited_end(target.group);
-        // Clients ask this only at an address that was a master's.
+        // Clients send this query only to an address that has been a master's.
         if self.topology.mode.elects_master()
             && let Ok(end) = self.admin.max_offset(address, TOPIC, 0).await
         {

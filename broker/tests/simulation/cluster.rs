@@ -49,7 +49,7 @@ pub(crate) struct Server {
     pub(crate) clock: Arc<SkewedClock>,
     pub(crate) running: Option<RunningServer>,
     has_power: bool,
-    /// The time in ms and the end of its log, for each step in which it ran.
+    /// The time in ms and the end of the server's log, for each step in which the server ran.
     log_ends: Vec<(u64, u64)>,
 }
 
@@ -63,14 +63,14 @@ pub(crate) struct RunningServer {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LinkFault {
-    /// Nothing arrives in either direction until the repair, and then everything.
+    /// Traffic in both directions is held until the repair, and then delivered.
     Stall,
-    /// The same for one direction.
+    /// Traffic in one direction is held until the repair, and then delivered.
     StallOneWay,
     LatencyMs(u64),
-    /// Each connection carries so many bytes per ms, so that a record arrives in parts.
+    /// Each connection carries this many bytes per ms, so that a record arrives in parts.
     Bandwidth(usize),
-    /// Connections end, and the first server can open no new ones.
+    /// Connections are closed, and the first server cannot open new ones.
     Reject,
 }
 
@@ -82,12 +82,12 @@ pub(crate) struct Cluster {
     sim: turmoil::Sim<'static>,
     hosts: BTreeMap<IpAddr, Host>,
     link_faults: BTreeSet<(IpAddr, IpAddr, LinkFault)>,
-    /// From where to where nothing is delivered.
+    /// The source and destination of each direction in which traffic is held.
     stalled: BTreeSet<(IpAddr, IpAddr)>,
 }
 
 impl Cluster {
-    /// No server runs yet. The volumes are in the working directory.
+    /// Creates a cluster in which no server runs yet. Its volumes are in the working directory.
     pub(crate) fn new(topology: Topology, seed: u64) -> Self {
         let mut sim = simulation::new(seed, Duration::from_millis(TICK_MS));
         let mut hosts = BTreeMap::from([(CLIENT_IP, Host::new(&mut sim, CLIENT_IP))]);
@@ -122,7 +122,8 @@ impl Cluster {
     }
 
     pub(crate) fn step(&mut self) {
-        // A link is held in both directions, of which one may be open.
+        // `turmoil` holds a link in both directions, so deliver the traffic of an open direction by
+        // hand.
         for &(from, to) in &self.stalled {
             if !self.stalled.contains(&(to, from)) {
                 self.sim.links(|links| {
@@ -155,8 +156,8 @@ impl Cluster {
         ledger.acknowledgements.clear();
     }
 
-    /// Where a mode promises two copies, a second log grows past the position of a message between
-    /// its send and its acknowledgement.
+    /// Checks that a second log grew past each message between its send and its acknowledgement, in
+    /// modes that guarantee two copies.
     fn check_copies(&self, ledger: &Ledger) {
         let mode = self.topology.mode;
         if !mode.requires_two_copies() && mode != Mode::FixedSync {
@@ -182,7 +183,7 @@ impl Cluster {
         }
     }
 
-    /// Runs the cluster until this task of a client has ended.
+    /// Runs the cluster until this client task has finished.
     pub(crate) fn block_on<T: Send + 'static>(
         &mut self,
         task: impl Future<Output = T> + Send + 'static,
@@ -211,7 +212,7 @@ impl Cluster {
         format!("{}:{port}", self.servers[&id].ip)
     }
 
-    /// The member with the highest term of those that take themselves for the master.
+    /// The member with the highest term among those that consider themselves master.
     pub(crate) fn master(&self, group: u8) -> Option<(u64, ServerId)> {
         let claim = |id| {
             let node = &self.running(id)?.broker.get()?.state.node;
@@ -221,7 +222,7 @@ impl Cluster {
         members.into_iter().filter_map(claim).max()
     }
 
-    /// The role of each broker that runs, with its term.
+    /// The role and term of each running broker.
     pub(crate) fn roles(&self) -> BTreeMap<ServerId, (ReplicaRole, u64)> {
         let role = |id| {
             let server = self.running(id).filter(|s| s.paused_at_ms.is_none())?;
@@ -235,7 +236,7 @@ impl Cluster {
             .collect()
     }
 
-    /// What `/readyz` of a running broker says.
+    /// The result of `/readyz` for a running broker.
     pub(crate) fn readiness(&mut self, id: ServerId) -> Option<Result<(), String>> {
         let server = self.running(id)?;
         let broker = Arc::clone(server.broker.get()?);
@@ -244,7 +245,7 @@ impl Cluster {
         Some(status.map_err(|failure| failure.to_string()))
     }
 
-    /// Starts the server unless it runs.
+    /// Starts the server unless it is already running.
     pub(crate) fn start(&mut self, id: ServerId) {
         if self.running(id).is_some() {
             return;
@@ -269,7 +270,7 @@ impl Cluster {
         let process = self.hosts[&ip].start_process();
 
         let main = process.spawn(async move {
-            // The host first closes the sockets of the last process.
+            // Give the host time to close the sockets of the previous process.
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
             if id.group().is_none() {
                 let config = topology.name_server_config(id, &root);
@@ -329,7 +330,7 @@ impl Cluster {
         }
     }
 
-    /// Its peers notice nothing until its next start.
+    /// Cuts the server's power. Its peers notice nothing until it starts again.
     pub(crate) fn cut_power(&mut self, id: ServerId, seed: u64) {
         self.kill(id);
         let server = self.server(id);
@@ -380,14 +381,15 @@ impl Cluster {
         ip
     }
 
-    /// Lets other files fill the disk. When nothing is left, only files that have their space
-    /// already can be written.
+    /// Fills the disk with unrelated files. On a full disk, only files whose space is already
+    /// allocated can be written.
     pub(crate) fn fill_disk(&mut self, id: ServerId, percent: u64) {
         let lacks_spare_files = self.topology.lacks_spare_files;
         let volume = &self.server(id).volume;
         volume.set_used_percent(percent);
 
-        // These do not go through the store's `Disk`. A directory in their place fails them.
+        // These files bypass the store's `Disk`. To make their writes fail, put a directory in
+        // their place.
         let names = match id {
             ServerId::Broker(..) => ["epochFileCheckpoint", "memberState"].map(str::to_owned),
             ServerId::NameServer(n) => {

@@ -1,4 +1,4 @@
-//! The faults of an episode, and the promises that hold under them.
+//! The faults of an episode, and the guarantees that hold during them.
 
 use std::collections::BTreeSet;
 
@@ -9,43 +9,44 @@ use crate::topology::{Mode, ServerId, Topology};
 pub(crate) enum Fault {
     /// `rocketctl promote` for this broker.
     Promote(ServerId),
-    /// `SIGTERM`.
+    /// Sends `SIGTERM` to the server.
     Stop(ServerId),
     Kill(ServerId),
     Pause(ServerId),
     PowerCut(ServerId),
     EmptyVolume(ServerId),
-    /// The same, on a machine with another address.
+    /// Kills the server, and replaces its machine by one with an empty volume and another address.
     ReplaceMachine(ServerId),
     TakeSnapshot(ServerId),
-    /// It is killed, and gets the volume of that snapshot.
+    /// Kills the server, and restores its volume from the snapshot.
     RestoreSnapshot(ServerId),
     BackUp(ServerId),
-    /// It is killed, and gets an empty volume with its backup.
+    /// Kills the broker, and restores its backup onto an empty volume.
     RestoreBackup(ServerId),
-    /// Both are killed, and each gets the other's address.
+    /// Kills both servers, and gives each the other's address.
     SwapAddresses(ServerId, ServerId),
-    /// With the percentage in use.
+    /// Fills the server's disk to this percentage.
     FillDisk(ServerId, u64),
-    /// With the time of a sync in ms.
+    /// Makes each sync of the server's disk take this many ms.
     SlowDisk(ServerId, u64),
     /// Sets the wall clock of a broker ahead by this many ms.
     SkewClock(ServerId, i64),
-    /// On all links from the first servers to the second ones.
+    /// Applies the fault to all links from the first list of servers to the second.
     Links(Vec<ServerId>, Vec<ServerId>, LinkFault),
-    /// Sends to this master, as soon as it serves, until its log ends exactly where that slave's does.
+    /// As soon as this master serves, sends messages to it until its log ends exactly where that
+    /// slave's log does.
     FillLogLike(ServerId, ServerId),
     /// Starts or resumes the server.
     Recover(ServerId),
     RepairLinks,
     WaitMs(u64),
-    /// The same without requests.
+    /// Waits for this many ms without client requests.
     IdleMs(u64),
-    /// Waits under load until the role of a broker changes, but not for long.
+    /// Waits under load until the role of a broker changes, with a short timeout.
     AwaitRoleChange,
     /// Waits under load until this master has a slave in its in-sync set. Fails if none joins.
     AwaitInSync(ServerId),
-    /// Waits without requests until the servers that stop have ended.
+    /// Waits without client requests until the stopping servers have exited.
     AwaitExits,
 }
 
@@ -64,7 +65,8 @@ impl Episode {
         })
     }
 
-    /// The servers that faults have hit, once for each fault. For links, these are the first ones.
+    /// The servers that the faults hit, once per fault. For a link fault, these are the source
+    /// servers.
     pub(crate) fn victims(&self) -> Vec<ServerId> {
         use Fault::*;
         let victims = self.0.iter().flat_map(|fault| match *fault {
@@ -114,7 +116,7 @@ impl Episode {
         matches!(Vec::from_iter(self.faults())[..], [Kill(id) | Stop(id)] if matches!(id, ServerId::Broker(_, 0)))
     }
 
-    /// Whether nothing happens for which this master may be replaced.
+    /// Whether the episode has no fault that justifies replacing this master.
     pub(crate) fn spares(&self, master: ServerId, topology: Topology) -> bool {
         let is_between_brokers = |fault: &Fault| matches!(fault, Fault::Links(from, to, _) if from.iter().chain(to).all(|id| id.group().is_some()));
         let victims = Vec::from_iter(BTreeSet::from_iter(self.victims()));
@@ -124,13 +126,14 @@ impl Episode {
                 && !self.faults().any(|f| matches!(f, Fault::Promote(_)))
     }
 
-    /// Whether it only promotes a member, or shuts one node down.
+    /// Whether the episode only promotes a member or shuts one node down.
     pub(crate) fn is_planned(&self) -> bool {
         self.only_promotes().is_some()
             || self.hits_one_node() && self.faults().all(|fault| matches!(fault, Fault::Stop(_)))
     }
 
-    /// The same, or the successor's registration is late.
+    /// Whether routes must keep a master throughout. This holds for a planned episode, and for a
+    /// promotion in which only the successor's registration is delayed.
     pub(crate) fn keeps_routes(&self) -> bool {
         match Vec::from_iter(self.faults())[..] {
             [
@@ -141,7 +144,7 @@ impl Episode {
         }
     }
 
-    /// Whether, at its end, the servers that run are healthy and reach each other.
+    /// Whether all running servers are healthy and reach each other at the end of the episode.
     pub(crate) fn leaves_only_kills(&self) -> bool {
         use Fault::{FillDisk, Links, Pause, RepairLinks, SlowDisk, Stop};
         let mut since_repair = self.0.iter().rev().take_while(|f| **f != RepairLinks);
@@ -151,7 +154,7 @@ impl Episode {
                 .any(|f| matches!(f, Pause(_) | Stop(_) | FillDisk(..) | SlowDisk(..)))
     }
 
-    /// Whether clients work during all of its faults.
+    /// Whether clients send requests during all faults of the episode.
     pub(crate) fn is_under_load(&self) -> bool {
         !self
             .0
@@ -163,8 +166,8 @@ impl Episode {
         matches!(Vec::from_iter(self.faults())[..], [Fault::Kill(_)])
     }
 
-    /// Whether the cluster must take sends while the faults last. A master that may go on alone
-    /// can have the only copy when a second fault hits it.
+    /// Whether the cluster must accept messages while the faults last. A master that may continue
+    /// alone can hold the only copy when a second fault hits it.
     pub(crate) fn is_tolerated(&self, topology: Topology) -> bool {
         let hits = self.victims().into_iter().filter_map(ServerId::group);
         topology.tolerates_one_failure()
@@ -185,8 +188,8 @@ impl Episode {
         })
     }
 
-    /// A name server that is cut off from the brokers alone keeps its routes: see
-    /// `docs/client-failover.md`.
+    /// Whether a name server may miss a fault. One that is cut off only from the brokers keeps its
+    /// routes: see `docs/client-failover.md`.
     pub(crate) fn may_hide_fault_from_name_server(&self) -> bool {
         let is_broker = |id: &ServerId| id.group().is_some();
         self.faults().count() > 1
@@ -195,7 +198,8 @@ impl Episode {
             })
     }
 
-    /// Such a master stays, because it reaches the controller.
+    /// Whether a master may be cut off from all its slaves. It stays master, because it still
+    /// reaches the controller.
     fn may_cut_off_all_slaves(&self) -> bool {
         self.faults().any(|fault| {
             matches!(fault, Fault::Links(_, to, _) if to.len() > 1 && to.iter().all(|id| id.group().is_some()))
@@ -253,7 +257,7 @@ impl Episode {
         })
     }
 
-    /// The group whose master with a fixed role is cut off from both a slave and a name server.
+    /// The group with fixed roles whose master is cut off from both a slave and a name server.
     pub(crate) fn isolated_fixed_group(&self) -> Option<u8> {
         use LinkFault::{Reject, Stall, StallOneWay};
         self.faults().find_map(|fault| {

@@ -6,7 +6,8 @@ use crate::cluster::LinkFault;
 use crate::faults::{Episode, Fault};
 use crate::topology::{Mode, ServerId, Topology};
 
-/// Longer than a lock, a route and the interval of registrations.
+/// A wait that is longer than the lifetime of a lock or a route, and than the registration
+/// interval.
 const LONG_MS: u64 = 68_000;
 
 pub(crate) struct EpisodeGenerator<'a> {
@@ -25,7 +26,7 @@ impl EpisodeGenerator<'_> {
         self.topology.members(self.master.group().unwrap())
     }
 
-    /// The master, if there is no slave.
+    /// Picks a slave, or the master if the group has no slave.
     fn slave(&mut self) -> ServerId {
         self.slaves().pop().unwrap_or(self.master)
     }
@@ -82,7 +83,7 @@ impl EpisodeGenerator<'_> {
         slaves
     }
 
-    /// The master's side, with none or some of the other servers, is cut off from the rest.
+    /// Cuts the master, and possibly some other servers, off from the rest.
     fn partition(&mut self) -> Fault {
         let mut side = vec![self.master];
         if self.rng.u8(..3) > 0 {
@@ -107,7 +108,8 @@ impl EpisodeGenerator<'_> {
         ]
     }
 
-    /// Replication is slow, so the master ends within a record, or while a slave catches up.
+    /// Replication is slow, so the master dies in the middle of a record, or while a slave catches
+    /// up.
     fn interrupted_copy(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
         let mut faults = Vec::new();
@@ -128,8 +130,8 @@ impl EpisodeGenerator<'_> {
         faults
     }
 
-    /// The slaves lose their volumes, and stay in the in-sync set because the controller does not
-    /// hear the master. It ends before they have their copies.
+    /// The slaves lose their volumes, but stay in the in-sync set because the controller cannot
+    /// hear the master. The master dies before they have copied its log.
     pub(crate) fn interrupted_refill(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
         let name_servers = self.topology.name_servers();
@@ -174,7 +176,7 @@ impl EpisodeGenerator<'_> {
         vec![self.isolate(vec![self.master], fault), Fault::WaitMs(4_000)]
     }
 
-    /// The master changes while requests that a slave has forwarded are on their way.
+    /// The master changes while requests that a slave has forwarded are in flight.
     fn overtaken_requests(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
         vec![
@@ -187,7 +189,7 @@ impl EpisodeGenerator<'_> {
         ]
     }
 
-    /// A master with a fixed role has less than its slave, and starts first.
+    /// A master with a fixed role has a shorter log than its slave, and starts first.
     fn master_behind_its_slave(&mut self) -> Vec<Fault> {
         vec![
             Fault::SlowDisk(self.master, 2_500),
@@ -210,13 +212,13 @@ impl EpisodeGenerator<'_> {
             .flat_map(|id| [Fault::Kill(*id), Fault::Recover(*id)]);
 
         if cuts_off {
-            // No name server tells them the master's address.
+            // The slaves cannot learn the master's address from any name server.
             let fault = self.pick(&[LinkFault::Stall, LinkFault::Stall, LinkFault::Reject]);
             faults.extend([Fault::Kill(master), Fault::IdleMs(100)]);
             faults.push(self.isolate(slaves.clone(), fault));
             faults.extend(restarts);
         } else {
-            // They may have compared the logs, and not have connected yet.
+            // Pause the slaves when they may have compared the logs but not connected yet.
             faults.extend(restarts);
             faults.push(Fault::IdleMs(self.rng.u64(50..90)));
             faults.extend(slaves.iter().copied().map(Fault::Pause));
@@ -258,7 +260,7 @@ impl EpisodeGenerator<'_> {
         }
     }
 
-    /// A fault that destroys one copy, whose messages another one has if the cluster is settled.
+    /// A fault that destroys one copy. In a settled cluster, another copy has the same messages.
     fn destructive(&mut self) -> Fault {
         let server = match self.topology.mode {
             Mode::Unreplicated => self.name_server(),
@@ -301,8 +303,8 @@ impl EpisodeGenerator<'_> {
         steps.flat_map(|step| [step, self.wait()]).collect()
     }
 
-    /// The name servers get volumes from before a slave fell behind. That slave must know that it
-    /// has: see `docs/failover.md`.
+    /// The name servers' volumes are rolled back to before a slave fell behind. That slave must
+    /// remember that it fell behind: see `docs/failover.md`.
     fn rollback_of_controller(&mut self) -> Vec<Fault> {
         let name_servers = self.topology.name_servers();
         let slave = self.slave();
@@ -343,7 +345,7 @@ impl EpisodeGenerator<'_> {
                 LinkFault::Stall,
             ));
             faults.push(Fault::WaitMs(self.rng.u64(200..4_000)));
-            // What the link has held back must not arrive.
+            // Kill them, so that the data held on the link never arrives.
             faults.extend(lagging.into_iter().map(Fault::Kill));
         }
 
@@ -378,7 +380,7 @@ impl EpisodeGenerator<'_> {
         faults
     }
 
-    /// All members lose power, perhaps while their disks are behind.
+    /// All members lose power, possibly with unsynced data.
     fn blackout(&mut self) -> Vec<Fault> {
         let members = self.members();
         let mut faults = Vec::new();
@@ -394,7 +396,8 @@ impl EpisodeGenerator<'_> {
         [faults, self.recover(members)].concat()
     }
 
-    /// All members get backups: from after their stop, or from before a change of the master.
+    /// All members are restored from backups, taken either after they stopped or before a change of
+    /// master.
     fn restore(&mut self) -> Vec<Fault> {
         let members = self.members();
         let for_each =
@@ -406,7 +409,7 @@ impl EpisodeGenerator<'_> {
                 for_each(Fault::BackUp),
             ]
         } else {
-            // A backup has only what is synced.
+            // A backup contains only synced data.
             let synced = vec![Fault::IdleMs(11_000), Fault::WaitMs(500)];
             vec![
                 synced,
@@ -519,7 +522,8 @@ impl EpisodeGenerator<'_> {
             }
             26 => self.restore(),
             9 | 14 | 15 if topology.mode.has_fixed_slaves() => vec![
-                // A master that has stopped in order leaves nothing that only its volume has.
+                // After a graceful stop, the master's volume must not hold the only copy of
+                // anything.
                 Fault::Links(vec![self.slave()], vec![self.master], LinkFault::Reject),
                 Fault::WaitMs(500),
                 Fault::Stop(self.master),

@@ -21,7 +21,7 @@ use crate::client::{
 use crate::ledger::{ORDERED_TOPIC, SendOutcome, TOPIC, message_group, now_ms};
 use crate::topology::{GRPC_PORT, USER};
 
-/// With the HMAC-SHA1 of this date and the user's password.
+/// The date in requests. A signature is the HMAC-SHA1 of this date, keyed with the user's password.
 const GRPC_DATE: &str = "20261223T120000Z";
 const GRPC_SIGNATURE: &str = "63706562701C078B8FB0404526A5E5AD2900167C";
 
@@ -89,7 +89,8 @@ pub(crate) async fn query_route(target: &Target) -> bool {
     matches!(response.as_deref(), Ok([QueryRouteResponse { status, .. }]) if is_ok(status))
 }
 
-/// Sends a half message that the ledger does not know. Returns the request that decides it.
+/// Sends a half message that the ledger does not track. Returns the request that ends its
+/// transaction.
 pub(crate) async fn begin_transaction(
     clients: &Clients,
     target: &Target,
@@ -125,14 +126,15 @@ pub(crate) async fn begin_transaction(
     }
 }
 
-/// Whether the decision is confirmed.
+/// Ends a transaction, and returns whether the broker confirmed the decision.
 pub(crate) async fn end_transaction(target: &Target, request: EndTransactionRequest) -> bool {
     let response = call(target, "EndTransaction", request).await;
     matches!(response.as_deref(), Ok([EndTransactionResponse { status }]) if is_ok(status))
 }
 
 impl Clients {
-    /// Stock clients repeat a send at once if they are told that its group has no master.
+    /// Sends a message over gRPC. Like stock clients, it retries immediately if the response says
+    /// that the group has no master.
     pub(crate) async fn send_over_grpc(&self, target: &Target, topic: &'static str) {
         for attempt in 1..=SEND_ATTEMPTS {
             let is_ordered = topic == ORDERED_TOPIC;

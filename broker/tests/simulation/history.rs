@@ -30,18 +30,20 @@ const BUSY_INTERVAL_MS: u64 = 25;
 const CALM_INTERVAL_MS: u64 = 120;
 const BUSY_MS: u64 = 500;
 const PROBE_INTERVAL_MS: u64 = 250;
-/// `shutdownDrainMs`: a broker that stops serves its clients for at least this long.
+/// `shutdownDrainMs`: a stopping broker keeps serving its clients for at least this long.
 const DRAIN_MS: u64 = 2_000;
 /// Clients keep using all addresses for this long after a planned change.
 const PLANNED_CHANGE_MS: u64 = 3_500;
-/// After a pause, a member refuses for this long what may have waited in its sockets.
+/// For this long after a pause, a member rejects requests that may have been waiting in its
+/// sockets.
 const BACKLOG_MS: u64 = 1_000;
-/// An elected group takes sends this long after the last fault, or after a single kill.
+/// A group that elects its master accepts messages within this time after the last fault, or after
+/// a single kill.
 pub(crate) const RECOVERY_LIMIT_MS: u64 = 10_000;
 const KILL_RECOVERY_LIMIT_MS: u64 = 3_500;
 /// An election ends within this time, and a leader notices that it has lost its majority.
 const ELECTION_LIMIT_MS: u64 = 5_000;
-/// All servers agree within this time, which includes the grace period of one that stops.
+/// All servers agree within this time, which includes the grace period of a stopping server.
 const SETTLE_LIMIT_MS: u64 = 65_000;
 
 pub(crate) fn run(seed: u64) {
@@ -85,7 +87,7 @@ pub(crate) struct History {
     pub(crate) busy_ms: u64,
     rng: Rng,
     last_fault_ms: u64,
-    /// Servers that end are started again.
+    /// Whether servers that exit are restarted.
     restarts_servers: bool,
     ordered_consumers: Vec<JoinHandle<()>>,
 }
@@ -193,7 +195,7 @@ impl History {
         }
     }
 
-    /// Repeats a check, which gets the addresses of each group's members, until it passes.
+    /// Retries a check until it passes. The check receives the addresses of each group's members.
     pub(crate) fn eventually<F: Future<Output = Result<()>> + Send + 'static>(
         &mut self,
         limit_ms: u64,
@@ -253,7 +255,8 @@ impl History {
         }
     }
 
-    /// Falls short if less than two records are missing, or if the master writes records of its own.
+    /// Sends messages until the master's log ends where the slave's does. It can miss that position
+    /// if the gap is smaller than two records, or if the master writes records of its own.
     fn fill_log_like(&mut self, master: ServerId, slave: ServerId) {
         let group = master.group().unwrap();
         self.finish_operations();
@@ -308,8 +311,9 @@ impl History {
         });
     }
 
-    /// Returns how many of the applications have come as far as their checks. None runs in an
-    /// episode that may lose what was acknowledged, lead a request to another group, or set a clock.
+    /// Runs an episode with applications, and returns how many of them reached their checks. No
+    /// application runs in an episode that may lose acknowledged data, misdirect a request to
+    /// another group, or skew a clock.
     pub(crate) fn run_with_applications(
         &mut self,
         episode: &Episode,
@@ -452,7 +456,7 @@ impl History {
         }
     }
 
-    /// A Raft leader that was replaced steps down, even if it hears nobody.
+    /// Checks that a replaced Raft leader steps down, even if it receives no messages.
     fn check_single_leader(&mut self) {
         let deadline_ms = self.cluster.now_ms() + ELECTION_LIMIT_MS;
         while self.cluster.topology.mode == Mode::DLedger
@@ -468,7 +472,7 @@ impl History {
         }
     }
 
-    /// Every name server has a master for each group.
+    /// Checks that every name server has a master for each group.
     fn check_routes(&mut self) {
         self.eventually(RECOVERY_LIMIT_MS, |clients, groups| async move {
             for name_server in clients.topology.name_servers() {
@@ -519,7 +523,7 @@ impl History {
             && !episode.is_blackout(topology)
             && episode.destroys_running_fixed_master()
         {
-            // Consumers see what only the master has.
+            // Consumers can read messages that only the master has.
             expectations.may_lose_unacknowledged = true;
             expectations.may_lose_unconfirmed = topology.mode == Mode::FixedAsync;
             expectations.may_lose_state =
@@ -534,7 +538,8 @@ impl History {
             expectations.sends_succeed_at = self.addresses().concat();
         }
 
-        // The first keyed send to a topic asks a name server for the other groups.
+        // One name server must survive, because the first keyed send to a topic asks a name server
+        // for the other groups.
         if episode.only_ends_name_servers()
             && topology
                 .name_servers()
@@ -555,7 +560,8 @@ impl History {
         expectations
     }
 
-    /// While only one node fails, clients find a master that takes their sends.
+    /// Checks that clients find a master that accepts their messages, as long as only one node
+    /// fails.
     fn check_availability(&mut self, episode: &Episode) {
         self.await_sends(if episode.is_single_kill() {
             KILL_RECOVERY_LIMIT_MS
@@ -591,8 +597,8 @@ impl History {
         });
     }
 
-    /// Each running member of an elected group without a master says what is missing. The repair
-    /// then follows that advice.
+    /// Checks that each running member of a group without an elected master reports what is
+    /// missing. The repair then follows that advice.
     fn check_remedy(&mut self) {
         let topology = self.cluster.topology;
         let is_running = |id: &ServerId| self.cluster.running(*id).is_some();
@@ -607,7 +613,7 @@ impl History {
             _ if topology.mode == Mode::DLedger => vec!["voters are needed"],
             _ if !topology.mode.has_controller() => return,
             3 => vec![start_members],
-            // A name server with an empty volume does not count for the majority.
+            // A name server with an empty volume does not count towards the majority.
             2 => vec![start_members, start_name_servers],
             _ => vec![start_name_servers],
         };
@@ -627,7 +633,7 @@ impl History {
         }
     }
 
-    /// A master that requires two copies and has no slave says so to producers.
+    /// Checks that a master that requires two copies but has no slave reports this to producers.
     fn check_remedy_of_lone_masters(&mut self) {
         let topology = self.cluster.topology;
         let is_running = |id: &ServerId| self.cluster.running(*id).is_some();
@@ -688,7 +694,8 @@ impl History {
         self.load(PROBE_INTERVAL_MS);
     }
 
-    /// Every member of an elected group takes sends, also on connections from before the faults.
+    /// Checks that every member of a group with an elected master accepts messages, even on
+    /// connections from before the faults.
     fn check_forwarding(&mut self) {
         self.eventually(RECOVERY_LIMIT_MS, |clients, groups| async move {
             for (group, members) in (0..).zip(groups) {
@@ -739,7 +746,7 @@ impl History {
         let mut full = topology.brokers();
         full.retain(|id| self.cluster.servers[id].volume.used_percent() > 0);
         if full.len() == 1 && topology.tolerates_one_failure() {
-            // A member that stops cannot take over.
+            // A stopping member cannot take over.
             self.await_exits();
             self.last_fault_ms = self.cluster.now_ms();
             self.await_sends(RECOVERY_LIMIT_MS);
@@ -755,8 +762,8 @@ impl History {
         });
     }
 
-    /// Without a `brokerId` above 0, the controller cannot know that this member replaces one that it
-    /// waits for. A person then does what the status says.
+    /// Acts as the administrator who follows the remedy in the status. Without a `brokerId` above
+    /// 0, the controller cannot know that this member replaces the one that it is waiting for.
     fn give_up_former_member(&mut self, id: ServerId) {
         self.load(RECOVERY_LIMIT_MS / 2);
         if let Some(Err(why)) = self.cluster.readiness(id)
@@ -772,7 +779,8 @@ impl History {
 
     pub(crate) fn apply(&mut self, fault: &Fault) {
         if let Fault::SwapAddresses(..) = fault {
-            // A request that is on its way would rightly reach the other group.
+            // Finish all operations first, because a request in flight would legitimately reach the
+            // other group.
             self.finish_operations();
         }
         tracing::info!("{fault:?}");

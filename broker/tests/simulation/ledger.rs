@@ -1,4 +1,4 @@
-//! What clients have asked for, and what they were told.
+//! Records the requests of clients and the responses that they received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use crate::cluster::TICK_MS;
 use crate::topology::ServerId;
 
-/// A master that is cut off knows it this long after its replacement.
+/// A partitioned master notices within this time that it has been replaced.
 const NOTICE_MS: u64 = 3_000;
-/// A record is on disk after `flushCommitLogThoroughInterval` and the slowest sync.
+/// A record is on disk within this time: `flushCommitLogThoroughInterval` plus the slowest sync.
 const UNSYNCED_MS: u64 = 13_000;
-/// Its queue 0 takes the sends of all but the asynchronous producers, which use queue 1.
+/// The main topic. Asynchronous producers send to queue 1, and all others to queue 0.
 pub(crate) const TOPIC: &str = "orders";
-/// A topic with a quota, and the same queues.
+/// A topic with a quota. Its queues are used like those of [`TOPIC`].
 pub(crate) const THROTTLED_TOPIC: &str = "throttled";
 /// A FIFO topic, whose message groups are placed over the queues of all broker groups.
 pub(crate) const ORDERED_TOPIC: &str = "ordered";
@@ -31,24 +31,25 @@ pub(crate) type MessageId = usize;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SendOutcome {
-    /// With its queue offset, if it has one already.
+    /// The message was acknowledged, with its queue offset if it already has one.
     Acknowledged(Option<usize>),
     /// The response says that the message will not be delivered.
     Refused(String),
     Unknown(String),
-    /// It was acknowledged, and lost in a way that its mode allows.
+    /// The message was acknowledged, and then lost in a way that the mode allows.
     Lost,
 }
 
 /// One attempt of a producer. A retry is another message.
 #[derive(Clone, Debug)]
 pub(crate) struct SendRecord {
-    /// `None` if brokers choose it, or if the address came from an old route.
+    /// The broker group that must store the message. `None` if brokers choose the group, or if the
+    /// address came from a stale route.
     pub(crate) group: Option<u8>,
     pub(crate) queue: Queue,
-    /// The id of the connection whose order it must keep.
+    /// The id of the connection whose message order must be preserved.
     pub(crate) connection: Option<u64>,
-    /// Empty until it is answered or given up.
+    /// The broker's address. Empty until the send is answered or abandoned.
     pub(crate) address: String,
     pub(crate) sent_at_ms: u64,
     pub(crate) answered_at_ms: u64,
@@ -67,19 +68,20 @@ pub(crate) enum ResourceKind {
 
 #[derive(Debug, Default)]
 pub(crate) struct GroupLedger {
-    /// What any consumer has seen at an offset.
+    /// The message that consumers have received at each queue offset.
     pub(crate) delivered: BTreeMap<(Queue, usize), MessageId>,
     /// The queues as all members had them at the last audit.
     pub(crate) audited: BTreeMap<Queue, Vec<MessageId>>,
-    /// The same for the offset of the consumer group, which only grows.
+    /// The consumer group's offset as all members had it at the last audit. It only grows.
     pub(crate) audited_offset: Option<i64>,
-    /// What the next audit must find at least.
+    /// The lowest consumer offset that the next audit may find.
     pub(crate) committed_offset: Option<i64>,
     /// The number of keys in the compacted topic.
     pub(crate) keys: usize,
-    /// Whether the last change has created or deleted it. It is missing if that is unknown.
+    /// For each resource, whether its last change created it (`true`) or deleted it. The entry is
+    /// missing if the outcome is unknown.
     pub(crate) resources: BTreeMap<(ResourceKind, String), bool>,
-    /// Until when the owner of each consumer group's queue has its lock.
+    /// For each consumer group, the time until which the owner holds the queue lock.
     pub(crate) locks: BTreeMap<String, u64>,
     /// Consumer groups that have unlocked their queue.
     pub(crate) unlocked: Vec<String>,
@@ -87,36 +89,41 @@ pub(crate) struct GroupLedger {
     pub(crate) consumed: BTreeMap<MessageId, u64>,
 }
 
-/// What the faults of the current episode leave of the promises.
+/// The guarantees that still hold during the faults of the current episode.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Expectations {
-    /// An asynchronous master may be replaced with messages that no consumer has seen.
+    /// An asynchronous master may be replaced, which loses messages that no consumer has seen.
     pub(crate) may_lose_unconfirmed: bool,
     /// With failover, even an asynchronous master waits until its slaves have a timer message.
     pub(crate) keeps_timer_messages: bool,
     /// A `Required` group serves consumers and administrators with one copy, which may be lost.
     pub(crate) may_lose_state: bool,
-    /// Messages may be lost that were shown to consumers, but not acknowledged to producers yet.
+    /// Messages may be lost that consumers have seen, but that were not yet acknowledged to
+    /// producers.
     pub(crate) may_lose_unacknowledged: bool,
-    /// A master may suspect a loss, and send consumers back to where its log ended.
+    /// A master may suspect data loss, and rewind consumers to where its log ended.
     pub(crate) may_fork: bool,
-    /// The same for messages that all members had, but perhaps not on their disks.
+    /// Messages may be lost that all members had at the last audit, but had perhaps not flushed.
     pub(crate) may_lose_audited: bool,
-    /// A slave with a fixed role serves what a power cut has left, as its master may be gone.
+    /// A slave with a fixed role may serve the older offsets that a power cut has left, because its
+    /// master may be gone.
     pub(crate) may_show_older_offsets: bool,
-    /// Its slave may act for a master that is cut off but still runs. Both deliver what falls due.
+    /// The group whose slave may act for a master that is partitioned but still running. Both then
+    /// deliver the messages that become due.
     pub(crate) isolated_fixed_group: Option<u8>,
     /// By how much the wall clock of a broker may be ahead.
     pub(crate) clock_lead_ms: i64,
-    /// Offsets stay from their commit on, and not only from the next record of the state log.
+    /// Offsets are kept from the moment of their commit, not only from the next record of the state
+    /// log.
     pub(crate) keeps_commits: bool,
-    /// The same for commits to these slaves, while their master with a fixed role is away.
+    /// The slaves that must keep committed offsets while their fixed-role master is down.
     pub(crate) keeps_commits_at: Vec<String>,
     /// Sends that begin in this time must succeed.
     pub(crate) sends_succeed_ms: std::ops::Range<u64>,
-    /// So must all sends to these addresses, with their connections, also those by an old route.
+    /// The addresses at which all connection attempts and sends must succeed, including sends by a
+    /// stale route.
     pub(crate) sends_succeed_at: Vec<String>,
-    /// Name servers whose routes must have a master all the time.
+    /// Name servers whose routes must have a master at all times.
     pub(crate) complete_routes: BTreeSet<ServerId>,
 }
 
@@ -187,7 +194,8 @@ impl Ledger {
         );
     }
 
-    /// After each step, with the machines whose masters have the highest terms of their groups.
+    /// Checks that replaced masters are fenced. It is called after each step, with the machines
+    /// whose masters have the highest terms of their groups.
     pub(crate) fn check_fencing(&mut self, masters: impl Iterator<Item = IpAddr>, now_ms: u64) {
         self.led_until_ms
             .extend(masters.map(|ip| (ip, now_ms + TICK_MS)));
@@ -200,7 +208,7 @@ impl Ledger {
         }
     }
 
-    /// Whether a master was replaced so recently that it need not have noticed anything.
+    /// Whether a master was replaced so recently that it may not have noticed yet.
     pub(crate) fn has_unaware_master(&self) -> bool {
         let recent = now_ms().saturating_sub(NOTICE_MS)..now_ms();
         self.led_until_ms
@@ -208,7 +216,8 @@ impl Ledger {
             .any(|until| recent.contains(until))
     }
 
-    /// A member must not forward the sends that have timed out while it was paused.
+    /// Marks the sends that timed out while this member was paused as refused, because the member
+    /// must not forward them.
     pub(crate) fn expire_sends(&mut self, address: &str, paused_at_ms: u64) {
         for send in &mut self.sends {
             if send.address == address
@@ -246,7 +255,8 @@ impl Ledger {
         }
     }
 
-    /// A power cut that may lose state also takes the last acknowledgements of an earlier episode.
+    /// Forgets the most recent pop acknowledgements, even from an earlier episode, if this power
+    /// cut may lose state.
     pub(crate) fn cut_power(&mut self, group: u8, at_ms: u64) {
         if self.expectations.may_lose_state {
             let synced_until_ms = at_ms.saturating_sub(UNSYNCED_MS);

@@ -1,4 +1,5 @@
-//! Ordered consumers. Each consumer group has an owner of its queue, and a rival.
+//! Queue locks of ordered consumers. In each consumer group, one client owns the queue and a rival
+//! tries to take it.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::ledger::{TOPIC, now_ms};
 use crate::topology::group_name;
 
 const LOCK_LIFETIME_MS: u64 = 60_000;
-/// Consumers trust a lock for this long. A master that is cut off may renew it for a while.
+/// Consumers trust a lock for this long. A partitioned master may keep renewing it for a while.
 const RENEWAL_LIFETIME_MS: u64 = 30_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -24,7 +25,7 @@ fn request(code: i32, target: &Target, group: &str, client: &str) -> RemotingCom
 }
 
 impl Clients {
-    /// Whether it is granted; `None` without a successful response.
+    /// Returns whether the lock is granted, or `None` without a successful response.
     async fn try_lock(&self, target: &Target, group: &str, client: &str) -> Option<bool> {
         let lock = request(code::LOCK_BATCH_MQ, target, group, client);
         let response = self.call(target, lock).await?;
@@ -51,7 +52,8 @@ impl Clients {
         );
     }
 
-    /// The owner of a new group locks its queue, and the rival of an older group tries it.
+    /// The owner in a new group locks its queue, and the rival in an older group tries to take that
+    /// group's lock.
     pub(crate) async fn lock_queue(&self, target: &Target, group: String) {
         let locks = self.ledger.lock().group(target.group).locks.clone();
         self.lock_as_owner(target, &group, LOCK_LIFETIME_MS).await;
@@ -60,7 +62,7 @@ impl Clients {
         }
     }
 
-    /// Renews a lock for ever, at the same address.
+    /// Renews a lock forever, at the same address.
     pub(crate) async fn keep_lock(&self, target: &Target, group: String) {
         self.lock_as_owner(target, &group, LOCK_LIFETIME_MS).await;
         loop {
@@ -81,7 +83,7 @@ impl Clients {
         }
     }
 
-    /// Rivals get exactly the queues that were unlocked.
+    /// Checks that rivals can lock exactly the queues that were unlocked.
     pub(crate) async fn check_locks(&self, target: &Target) {
         let locks = self.ledger.lock().group(target.group).locks.clone();
         join_all(

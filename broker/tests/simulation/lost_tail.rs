@@ -13,7 +13,7 @@ use crate::history::{History, RECOVERY_LIMIT_MS};
 use crate::scenarios::accept_loss;
 use crate::topology::{Mode, ServerId, Topology};
 
-/// Of the topic and the consumer group.
+/// The name of both the topic and the consumer group.
 const NAME: &str = "running";
 /// Long enough for the log to be synced and copied.
 const SYNC_MS: u64 = 11_000;
@@ -69,7 +69,7 @@ fn send(history: &mut History, prefix: &str, count: usize) -> Vec<String> {
     bodies
 }
 
-/// Pulls from `offset` to the end of the queue, wherever the responses lead.
+/// Pulls from `offset` to the end of the queue, following the offsets that the responses suggest.
 fn read(history: &mut History, offset: &mut i64) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
@@ -109,7 +109,8 @@ fn lose_tail(history: &mut History, loss: Loss, offset: &mut i64) {
 
     match loss {
         Loss::Restore => apply_to_members(history, Fault::RestoreBackup),
-        // Unlike a power cut with a seed, this takes all of the messages.
+        // Restoring the snapshot loses all of the messages, whereas a random power cut might keep
+        // some.
         Loss::PowerCut => apply_to_members(history, Fault::RestoreSnapshot),
         Loss::VolumeOfMaster => {
             history.apply(&Fault::EmptyVolume(master));
@@ -127,7 +128,7 @@ fn lose_tail(history: &mut History, loss: Loss, offset: &mut i64) {
     await_master(history);
 }
 
-/// Stops the master and starts it again, so that an elected group gets another one.
+/// Restarts the master, so that a group with elections gets a new master.
 fn restart_master(history: &mut History) {
     history.idle(SYNC_MS);
     let master = history.master(0);
@@ -166,7 +167,7 @@ fn a_running_consumer_receives_every_message_that_follows_a_lost_tail() {
         }
         assert_eq!(read(history, &mut offset), new, "{loss:?} in {mode:?}");
 
-        // The consumer never commits, and is still not sent back a second time.
+        // Although the consumer never commits, it must not be rewound a second time.
         restart_master(history);
         let later = send(history, "later", 1);
         assert_eq!(read(history, &mut offset), later, "{loss:?} in {mode:?}");

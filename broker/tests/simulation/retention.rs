@@ -17,15 +17,18 @@ const MODES: [Mode; 4] = [
     Mode::FixedSync,
     Mode::FailoverAsync,
 ];
-/// Both wait for longer than it takes to fill the disk.
+/// The properties of a timer message and a delayed message. Both delays are longer than it takes to
+/// fill the disk.
 const DELAYS: [&str; 2] = ["TIMER_DELAY_SEC\u{1}120\u{2}", "DELAY\u{1}6\u{2}"];
 const DELAY_MS: u64 = 120_000;
-/// Each file takes 1 % of the disk, of which other files have left less than that many.
+/// The number of log files to write. Each takes 1 % of the disk, so they exceed the space that
+/// other files have left.
 const FILES: usize = 26;
 const OTHER_FILES_PERCENT: u64 = 78;
 const MESSAGES_PER_FILE: usize = 18;
 const BODY: [u8; 3_400] = [b'0'; 3_400];
-/// Retention looks at the disk every 10 s, and needs several looks for a file.
+/// The longest allowed stall. Retention checks the disk every 10 s, and needs several checks to
+/// delete a file.
 const STALL_LIMIT_MS: u64 = 45_000;
 
 /// Adds a key to the compacted topic and fills the log file. After an audit, the full files expire
@@ -75,8 +78,8 @@ async fn add_key(clients: &Clients, group: u8, address: &str) {
     clients.ledger.lock().group(group).keys += 1;
 }
 
-/// A slave must delete files long before its master, and the oldest one has a message that waits,
-/// and the only one of a key.
+/// A slave must delete files long before its master does. The oldest file holds a pending delayed
+/// message, and the only message of a compacted key.
 pub(crate) fn run(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let topology = Topology::of(MODES[seed as usize % MODES.len()]);

@@ -1,4 +1,5 @@
-//! Episodes that few histories draw, or that promise more than a history checks.
+//! Episodes that random histories rarely draw, or that have stronger guarantees than a history
+//! checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use crate::ledger::{ORDERED_TOPIC, ResourceKind, TOPIC};
 use crate::topology::{Mode, ServerId, Topology, group_name};
 use crate::workload::Operation;
 
-/// A settled group, its master, and one of its slaves.
+/// Starts a settled group. Returns its history, its master and one of its slaves.
 fn start(mode: Mode, seed: u64) -> (History, ServerId, ServerId) {
     let history = History::start(Topology::of(mode), seed);
     let master = history.master(0);
@@ -198,7 +199,7 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
     });
 }
 
-/// `mqadmin -c` sends the change to slaves, too, which learn of a new master up to a second late.
+/// `mqadmin -c` also sends the change to slaves, which learn of a new master up to a second late.
 #[test]
 fn a_slave_that_starts_before_its_master_forwards_a_change_of_a_user() {
     run_seeds(selected_seeds(0..1), |seed| {
@@ -219,7 +220,8 @@ fn a_slave_that_starts_before_its_master_forwards_a_change_of_a_user() {
     });
 }
 
-/// The groups are created first: a handover holds a creation, and with it the commit that follows.
+/// The consumer groups are created first, because a handover would delay a creation and the commit
+/// that follows it.
 #[test]
 fn a_planned_change_keeps_every_concurrent_offset_commit() {
     run_seeds(selected_seeds(0..2), |seed| {
@@ -563,7 +565,8 @@ fn a_change_at_a_paused_master_reaches_all_members_or_none() {
     });
 }
 
-/// The other group lacks the topic of the second message, so the slave's progress ends before it.
+/// The other group lacks the topic of the second message, so the slave's progress stops before that
+/// message.
 #[test]
 fn what_an_acting_slave_has_sent_of_a_batch_is_not_sent_again() {
     run_seeds(selected_seeds(0..3), |seed| {
@@ -578,7 +581,7 @@ fn what_an_acting_slave_has_sent_of_a_batch_is_not_sent_again() {
         let mut history = History::start(topology, seed);
         let master = history.master(0);
         let slave = ServerId::Broker(0, 1);
-        // For some time after the start of its master, no slave acts.
+        // No slave acts as master for some time after its master has started.
         history.idle(30_000);
         let other_master = history.cluster.address(history.master(1));
         let is_half = seed % 3 == 2;
@@ -594,7 +597,7 @@ fn what_an_acting_slave_has_sent_of_a_batch_is_not_sent_again() {
             }
             let due_ms = runtime::time::unix_ms() + 5_000;
             let timer = format!("TIMER_DELIVER_MS\u{1}{due_ms}\u{2}");
-            // A check would append a copy of the half message.
+            // Prevent transaction checks, which would append a copy of the half message.
             let half =
                 format!("{HALF_MESSAGE_PROPERTIES}CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}600\u{2}");
             let kind = ["DELAY\u{1}2\u{2}", &timer, &half][seed as usize % 3];
@@ -676,7 +679,7 @@ fn an_acting_slave_keeps_due_messages_while_the_other_master_is_unreachable() {
     });
 }
 
-/// The slave has acted in a part of the log that the other members have replaced since.
+/// The slave has acted as master in a part of the log that the other members have since replaced.
 #[test]
 fn an_acting_slave_takes_no_progress_from_a_log_that_has_diverged() {
     run_seeds(selected_seeds(0..1), |seed| {
@@ -873,7 +876,7 @@ fn a_master_is_elected_while_the_controllers_leader_reaches_no_broker() {
     });
 }
 
-/// Only on a direct connection does the controller see at once that a member has ended.
+/// The controller notices immediately that a member has exited only if the connection is direct.
 #[test]
 fn heartbeats_are_not_forwarded_after_an_election_of_the_controllers_leader() {
     run_seeds(selected_seeds(0..2), |seed| {
@@ -919,7 +922,7 @@ fn a_route_keeps_its_master_until_the_successor_has_registered() {
     });
 }
 
-/// Its successor may have other tables.
+/// The successor may have different metadata, for which the change is not a no-op.
 #[test]
 fn an_isolated_master_confirms_no_change_that_it_finds_unnecessary() {
     run_seeds(selected_seeds(0..10), |seed| {
@@ -957,7 +960,7 @@ fn an_isolated_master_confirms_no_change_that_it_finds_unnecessary() {
     });
 }
 
-/// Follows the remedy with which a plain promotion must be refused.
+/// Checks that a plain promotion is rejected, and follows the remedy in the error.
 pub(crate) fn accept_loss(history: &mut History) {
     history.eventually(RECOVERY_LIMIT_MS, |clients, _| async move {
         let Err(refusal) = clients.admin.promote(&group_name(0), None, false).await else {
@@ -1124,13 +1127,13 @@ fn a_master_that_knows_of_its_isolation_takes_no_offsets() {
     });
 }
 
-/// In a history, an application may give up before its checks.
+/// A random history does not prove this, because an application may give up before its checks.
 #[test]
 fn every_application_outlives_its_master() {
     run_seeds(selected_seeds(0..3), |seed| {
         let mode = [Mode::DLedger, Mode::FailoverPreferred, Mode::FixedSync][seed as usize % 3];
         let (mut history, master, _) = start(mode, seed);
-        // Before or after periodic work has saved their state.
+        // The fault comes either before or after periodic tasks have saved the applications' state.
         let idle = Fault::IdleMs([4_000, 16_000][seed as usize % 2]);
         let kill = Episode(vec![idle, Fault::Kill(master)]);
         let checked = history.run_with_applications(&kill, 0, &Application::ALL);
@@ -1158,7 +1161,7 @@ fn a_deletion_that_a_power_cut_takes_back_leaves_the_messages_on_all_members() {
             clients.admin.call(&address, send).await.unwrap();
         });
 
-        // The message and its queue are synced.
+        // Wait until the message and its queue are synced.
         history.idle(11_000);
         let members = history.cluster.topology.members(0);
         let for_each = |fault: fn(ServerId) -> Fault| members.iter().copied().map(fault);

@@ -22,15 +22,17 @@ pub(crate) type SettledGroups = Option<Vec<Vec<String>>>;
 
 pub(crate) struct Session {
     pub(crate) clients: Arc<Clients>,
-    /// Of its topic and its consumer group.
+    /// The name of both the session's topic and its consumer group.
     pub(crate) name: String,
     pub(crate) group: u8,
-    /// It is kept while it serves, also when it is no longer the master's.
+    /// The broker's address. The session keeps using it while the broker serves, even if it is no
+    /// longer the master.
     pub(crate) address: String,
     pub(crate) settled: watch::Receiver<SettledGroups>,
-    /// Before each request, so that a fault may come between any two.
+    /// The longest pause before each request. The pauses let a fault occur between any two
+    /// requests.
     pub(crate) max_pause_ms: u64,
-    /// Empty until [`Self::await_repair`] has returned.
+    /// The addresses of the group's members. Empty until [`Self::await_repair`] has returned.
     pub(crate) members: Vec<String>,
 }
 
@@ -39,7 +41,8 @@ pub(crate) fn bodies(messages: &[MessageExt]) -> Vec<&str> {
 }
 
 impl Session {
-    /// A request about queue 0, with all names that headers have for its topic and group.
+    /// Builds a request for queue 0, with the session's topic and group under every header field
+    /// name that exists for them.
     pub(crate) fn request(&self, code: i32) -> RemotingCommand {
         let fields = ["topic", "group", "consumerGroup"].map(|field| (field, &*self.name));
         request(code, &fields).with_ext("queueId", "0")
@@ -69,7 +72,7 @@ impl Session {
         }
     }
 
-    /// The same for a request that must succeed.
+    /// Like [`Self::invoke`], for a request that must succeed.
     pub(crate) async fn call(&mut self, request: RemotingCommand) -> Result<RemotingCommand> {
         match self.invoke(request).await? {
             response if response.is_success() => Ok(response),
@@ -113,7 +116,8 @@ impl Session {
         self.call(commit).await.map(drop)
     }
 
-    /// From here on, an error fails the history, whichever member of an elected group is asked.
+    /// Waits until the faults are repaired. After that, any error fails the history, whichever
+    /// member of a group with elections gets the request.
     pub(crate) async fn await_repair(&mut self) -> Result<()> {
         let groups = self.settled.wait_for(Option::is_some).await?.clone();
         self.members = groups.unwrap().swap_remove(self.group.into());
@@ -130,7 +134,7 @@ impl Session {
         self.expect_messages_from(topic, 0, expected).await
     }
 
-    /// The same from this offset on.
+    /// Like [`Self::expect_messages`], starting at this offset.
     pub(crate) async fn expect_messages_from(
         &self,
         topic: &str,

@@ -51,12 +51,12 @@ impl Mode {
     }
 }
 
-/// `brokerId` in controller mode.
+/// How `brokerId` is assigned in controller mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemberIds {
-    /// As the operator sets them.
+    /// Ids start at 1, as the operator sets them.
     FromOne,
-    /// As in files that were written for fixed roles.
+    /// Ids start at 0, as in configuration files that were written for fixed roles.
     FromZero,
     Unset,
 }
@@ -64,7 +64,7 @@ pub(crate) enum MemberIds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ServerId {
     NameServer(u8),
-    /// Its group, and its place in the group.
+    /// A broker, with its group and its ordinal in the group.
     Broker(u8, u8),
 }
 
@@ -81,7 +81,7 @@ impl ServerId {
         ordinal
     }
 
-    /// A broker may move to another address later.
+    /// The server's initial address. A broker may move to another address later.
     pub(crate) fn first_ip(self) -> IpAddr {
         let (kind, group) = self.group().map_or((1, 0), |group| (2, group));
         Ipv4Addr::new(10, kind, group, self.ordinal()).into()
@@ -139,7 +139,7 @@ impl Topology {
         }
     }
 
-    /// Any twelve seeds in a row have every mode.
+    /// Draws a topology. Any twelve consecutive seeds cover every mode.
     pub(crate) fn draw(seed: u64, rng: &mut Rng) -> Self {
         let mode = match seed % 12 {
             0 | 3 | 6 => Mode::DLedger,
@@ -179,17 +179,18 @@ impl Topology {
         self.slave_acts && self.groups > 1
     }
 
-    /// Whether a broker may get another address, which it cannot if others are configured with it.
+    /// Whether a broker may change its address. It may not if the address is in the configuration
+    /// of other brokers.
     pub(crate) fn allows_new_addresses(self) -> bool {
         self.mode != Mode::DLedger && !self.has_ha_master_address
     }
 
-    /// Whether a group takes sends without any one of its members.
+    /// Whether a group still accepts messages when any one of its members fails.
     pub(crate) fn tolerates_one_failure(self) -> bool {
         self.mode.elects_master() && (self.mode != Mode::FailoverRequired || self.replicas > 2)
     }
 
-    /// Whether an acknowledged message is on a disk.
+    /// Whether every acknowledged message has been flushed to a disk.
     pub(crate) fn survives_blackout(self) -> bool {
         self.sync_flush_timeout_ms.is_some() || self.slave_acks_after_flush
     }

@@ -16,7 +16,7 @@ const DELAYS: [&str; 2] = ["DELAY\u{1}1\u{2}", "TIMER_DELAY_SEC\u{1}1\u{2}"];
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation {
     Send,
-    /// More sends than the quota takes in two seconds.
+    /// Sends more messages than the quota allows in two seconds.
     SendBurst,
     SendThrottled,
     SendRouted,
@@ -34,11 +34,11 @@ pub(crate) enum Operation {
     QueryRoute,
     LockQueue,
     LockAndUnlock,
-    /// It never ends.
+    /// Keeps renewing a queue lock, and never finishes.
     KeepLock,
     CheckLocks,
     SendUnauthorized,
-    /// Messages that fall due together.
+    /// Sends messages that become due at the same time.
     SendDeferredBurst,
     Administer(ResourceKind),
     Promote,
@@ -93,7 +93,7 @@ impl Workload {
         self.running.is_empty()
     }
 
-    /// Nobody waits for the operation that was started last.
+    /// Detaches the operation that was started last, so that nothing waits for it.
     pub(crate) fn detach_last(&mut self) -> Option<JoinHandle<()>> {
         self.running.pop()
     }
@@ -111,12 +111,13 @@ impl Workload {
 
         if !cluster.topology.mode.elects_master() {
             match operation {
-                // These locks are not in the log.
+                // With fixed roles, queue locks are not replicated through the log.
                 Operation::LockQueue | Operation::LockAndUnlock => return,
                 Operation::Pull | Operation::CommitOffset | Operation::QueryOffsets => {}
                 // Tools turn to a slave while the route has no master.
                 Operation::Administer(ResourceKind::ConsumerOffset) => {}
-                // No client has ever had a slave's address as that of the master.
+                // Send all other operations to the master, because no client ever had a slave's
+                // address as the master's.
                 _ => broker = ServerId::Broker(broker.group().unwrap(), 0),
             }
         }

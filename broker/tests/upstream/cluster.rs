@@ -25,7 +25,7 @@ pub(crate) const DELAY_LEVEL: i32 = 2;
 /// JVMs start slowly on a small machine. A wait fails only when no scenario has sent or received a
 /// message for this long.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Limit for one response of a busy server.
+/// The timeout for one response from a busy server.
 const ANSWER: Duration = Duration::from_secs(60);
 
 const JVM: &[&str] = &[
@@ -78,7 +78,8 @@ impl MixedCluster {
         .unwrap()
     }
 
-    /// A configuration file as users of Apache's broker have it. `more` is appended.
+    /// Writes a configuration file like those that users of Apache's broker have. `more` is
+    /// appended.
     pub(crate) fn conf(
         &self,
         node: &str,
@@ -185,7 +186,7 @@ pub(crate) fn compare_stores(conf: &Path, other: &Path) -> Result<String, String
     store_command(&["compare", "--other", &end], conf)
 }
 
-/// Waits until the next master serves all that the load has had acknowledged.
+/// Waits until the new master serves every message of the load that was acknowledged.
 pub(crate) async fn verify(load: &InFlightLoad, master: &str) {
     harness::eventually("all that was acknowledged", async || {
         load.verify(master).await
@@ -218,7 +219,7 @@ impl ServerProcess {
         self.0.wait().unwrap();
     }
 
-    /// Stops the process in an orderly way and waits for its end.
+    /// Stops the process gracefully and waits for it to exit.
     pub(crate) async fn stop(mut self) {
         let id = rustix::process::Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
         rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
@@ -329,7 +330,7 @@ impl MixedCluster {
         }
     }
 
-    /// A load with all kinds of messages that Apache's broker of this version has.
+    /// A load with every kind of message that this version of Apache's broker supports.
     pub(crate) fn in_flight_load(&self, version: &str) -> InFlightLoad {
         InFlightLoad::new(self.admin.clone(), TOPIC, version.starts_with('5'))
     }
@@ -385,7 +386,7 @@ impl MixedCluster {
         table
     }
 
-    /// Checks that a slave has everything of its master: the whole log, messages, offsets, topics
+    /// Checks that a slave has all of its master's data: the whole log, messages, offsets, topics
     /// and groups.
     pub(crate) async fn same(&self, master: &str, slave: &str) -> usize {
         until(&format!("{slave} has all of {master}'s log"), async || {

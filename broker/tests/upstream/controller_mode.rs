@@ -12,11 +12,12 @@ use crate::cluster::*;
 
 const VERSION: &str = "5.3.3";
 const BROKER_NAME: &str = "broker-a";
-/// Messages of each master: more than two log files.
+/// The number of messages sent to each master. They fill more than two log files.
 const MESSAGES: i32 = 150;
 
-/// The files have the keys of `conf/controller/quick-start` in Apache's distribution, those for
-/// the addresses and small files of a test, and the one that `docs/migration.md` asks for.
+/// A broker group in controller mode. Its files have the keys of `conf/controller/quick-start` in
+/// Apache's distribution, keys for the test's addresses and small file sizes, and the key that
+/// `docs/migration.md` requires.
 struct ControllerGroup {
     scene: MixedCluster,
     controller: String,
@@ -69,7 +70,7 @@ impl ControllerGroup {
         }
     }
 
-    /// Waits until the controller names this member as master, with so many members in sync.
+    /// Waits until the controller names this member as master, with `in_sync` members in sync.
     async fn elected(&self, member: usize, in_sync: usize) {
         let what = format!("member {member} leads {in_sync} in sync");
         until(&what, async || {
@@ -101,7 +102,8 @@ impl ControllerGroup {
         let follower = scene.start_java(VERSION, &self.confs[slave]);
         scene.sent(&self.addresses[master], 0, "back", "").await;
         self.elected(master, 2).await;
-        // Pulls from Apache's slave would fail now and then: it deletes all topics to copy them.
+        // Compare the ends of the logs. Pulls from Apache's slave fail occasionally, because it
+        // deletes all topics before it copies them.
         until("the slave has the whole log", async || {
             let end = scene.end_of_log(&self.addresses[master]).await;
             end.is_some() && end == scene.end_of_log(&self.addresses[slave]).await
@@ -129,7 +131,7 @@ impl ControllerGroup {
     }
 }
 
-/// Our master is the member that was Apache's slave.
+/// Our servers take the group over. The member that was Apache's slave becomes our master.
 pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let group = ControllerGroup::new(scene);
     let scene = &group.scene;
@@ -201,7 +203,7 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     format!("Apache's master serves {} messages again", at_last.len())
 }
 
-/// Both moves happen under load, and the same member stays master.
+/// The takeover and the return both happen under load, and the same member stays master.
 pub(crate) async fn moved_under_load(scene: MixedCluster) -> String {
     let group = ControllerGroup::new(scene);
     let scene = &group.scene;

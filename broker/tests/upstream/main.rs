@@ -1,8 +1,10 @@
-//! Our broker and Apache's in one group: each follows the other as a slave, and a running cluster
-//! is migrated with the commands of `docs/migration.md`; and what Apache's broker decides about
-//! users and permissions. `cargo test --test clients replication` runs this, and downloads the
-//! jars of Apache's servers. `UPSTREAM_SERVERS` is a directory with `servers-4.9.7/lib` and
-//! `servers-5.3.3/lib`, and with `java-4.9.8/lib` for mqadmin.
+//! Tests of our broker together with Apache's: each follows the other as a slave, a running cluster
+//! is migrated with the commands of `docs/migration.md`, and Apache's decisions about users and
+//! permissions are recorded.
+//!
+//! `cargo test --workspace --test clients replication` runs these tests, and downloads the jars of Apache's
+//! servers. `UPSTREAM_SERVERS` is a directory with `servers-4.9.7/lib` and `servers-5.3.3/lib`, and
+//! with `java-4.9.8/lib` for mqadmin.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)] // a panic is how a scenario fails; its lines are read by a script
 
@@ -31,7 +33,9 @@ async fn main() {
 
 async fn run() {
     let Some(jars) = std::env::var_os("UPSTREAM_SERVERS").map(PathBuf::from) else {
-        println!("UPSTREAM_SERVERS is not set: run cargo test --test clients replication");
+        println!(
+            "UPSTREAM_SERVERS is not set: run cargo test --workspace --test clients replication"
+        );
         std::process::exit(2);
     };
     let only = std::env::args().nth(1).unwrap_or_default();
@@ -56,7 +60,7 @@ async fn run() {
             .then(|| MixedCluster::new(name, number, &jars))
     };
 
-    // The longest one begins first.
+    // The longest scenario starts first.
     if let Some(scene) = scene("a 5.3.3 group in controller mode is taken over and given back") {
         scenarios.push((
             scene.name.clone(),
@@ -103,7 +107,8 @@ async fn run() {
     if let Some(scene) = scene("users of 5.3.3 may do what was recorded, and come to our broker") {
         scenarios.push((
             scene.name.clone(),
-            // It needs no turn: most of its time it waits for requests that have no response.
+            // This scenario is exempt from the limit, because it mostly waits for requests that
+            // have no response.
             tokio::task::spawn_local(users::recorded(scene)),
         ));
     }

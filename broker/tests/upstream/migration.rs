@@ -22,7 +22,7 @@ const LONGEST_GAP: Duration = Duration::from_secs(3);
 /// Longest time in which the messages of the migrated group cannot be read.
 const LONGEST_SILENCE: Duration = Duration::from_secs(20);
 
-/// The commands with this mark in the page.
+/// Returns the commands that have this marker in `docs/migration.md`.
 fn documented(name: &str) -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/migration.md");
     let page = std::fs::read_to_string(page).unwrap();
@@ -34,10 +34,10 @@ fn documented(name: &str) -> String {
     commands.join("\n")
 }
 
-/// The places of acknowledged messages, and the longest time without one.
+/// Where each acknowledged message was stored, and the longest time without an acknowledgement.
 #[derive(Default)]
 struct ProducerProgress {
-    /// By body: group, queue and offset.
+    /// The broker group, queue and offset of each message, keyed by its body.
     acknowledged: std::sync::Mutex<BTreeMap<String, (String, i32, i64)>>,
     longest_gap_ms: AtomicU32,
     refused: AtomicU32,
@@ -171,13 +171,13 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
         scene.end_of_log(&old).await.is_some()
     })
     .await;
-    // The start time shows how slow the machine is. Gaps may be as long as this.
+    // The startup time shows how slow the machine is, so gaps of this length are tolerated.
     let start = began.elapsed();
     scene.fill(&old, "old", BEFORE).await;
     scene.fill(&other, "other", QUEUES).await;
     let before = scene.messages(&old).await;
 
-    // The tools that the commands of the page use.
+    // Provide the tools that the documented commands use.
     let bin = home.join("bin");
     std::fs::create_dir(&bin).unwrap();
     let tool = |name: &str, text: String| std::fs::write(bin.join(name), text).unwrap();
@@ -324,7 +324,7 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
     )
 }
 
-/// Stops the broker that the commands of the page have started.
+/// Stops the broker that the documented commands have started.
 struct BrokerStopGuard(std::path::PathBuf);
 
 impl Drop for BrokerStopGuard {

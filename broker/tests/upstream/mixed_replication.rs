@@ -11,10 +11,11 @@ use crate::cluster::*;
 /// Messages on the master before the slave starts; they fill about two log files.
 const BEFORE: i32 = 1_000;
 const AFTER: i32 = 200;
-/// Longer than Apache's timer takes to give up a message, and a slave to copy its progress.
+/// How long the master stays closed. This is longer than Apache's timer takes to give up on a
+/// message, and than a slave takes to copy the timer's progress.
 const CLOSED_FOR: Duration = Duration::from_secs(6);
 const CHECK_GROUP: &str = "CID_RMQ_SYS_TRANS";
-/// A master checks open transactions at once, and never gives one up.
+/// Makes a master check open transactions immediately, and never discard one.
 const FREQUENT_CHECKS: &str =
     "transactionCheckInterval=1000\ntransactionTimeOut=0\ntransactionCheckMax=1000000\n";
 
@@ -69,7 +70,7 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
     let all = scene.same(&master, &slave).await;
     assert_eq!(all, (BEFORE + AFTER + AFTER + 3) as usize);
 
-    // The master is closed as the operator does it, and stays so while timer messages become due.
+    // Close the master as the operator does, and keep it closed while timer messages become due.
     let load = scene.in_flight_load(version);
     let close = async {
         until("the slave knows of checked transactions", async || {

@@ -1,4 +1,4 @@
-//! Our broker takes over a store whose messages are on lease with consumers that pop, and hands it
+//! Our broker takes over a store with messages that pop consumers have in flight, and hands it
 //! back.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::cluster::*;
 
-/// How long nobody else gets a popped message, in ms.
+/// The invisible time of a popped message, in ms.
 const INVISIBLE: &str = "15000";
 const MESSAGES: i32 = 120;
 /// A group that consumes each queue in order.
@@ -90,8 +90,8 @@ impl MixedCluster {
         );
     }
 
-    /// Pops and acknowledges until each of these messages has come. Returns those that came besides
-    /// them.
+    /// Pops and acknowledges until each of these messages has been delivered. Returns any other
+    /// messages that were delivered.
     async fn receive(
         &self,
         address: &str,
@@ -136,7 +136,7 @@ fn pop_request(group: &str, topic: &str, invisible_ms: &str) -> RemotingCommand 
 /// What a broker does in two cases, to compare it with another broker.
 #[derive(Debug, PartialEq)]
 struct PopBehaviour {
-    /// Whether it accepts the mode POP for a group that does not exist, and then has the group.
+    /// Whether the broker accepts POP mode for a group that does not exist, and creates the group.
     creates_group: bool,
     /// Two ordered pops. Between them, two more messages arrive and the first lease ends.
     batches: Vec<OrderedBatch>,
@@ -147,7 +147,7 @@ struct PopBehaviour {
 struct OrderedBatch {
     /// Offsets, and how many times each was delivered before.
     messages: Vec<(i64, u32)>,
-    /// The count for messages without one of their own.
+    /// The delivery count for messages that have no count of their own.
     queue_count: u32,
 }
 
@@ -230,8 +230,8 @@ fn now_ms() -> u128 {
     since.as_millis()
 }
 
-/// Consumers of Apache's broker have messages when ours takes over. Those that they have
-/// acknowledged do not come again, all others do. Then the same in the other direction.
+/// Consumers of Apache's broker have messages in flight when ours takes over. Acknowledged messages
+/// are not redelivered, and all others are. The test then repeats this in the other direction.
 pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
     let theirs = scene.java_address();
@@ -264,7 +264,7 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     for n in 0..MESSAGES {
         scene.sent(&theirs, n % QUEUES, &n.to_string(), "").await;
     }
-    // Three batches are on lease; every third message is acknowledged.
+    // Three batches are in flight, and every third message is acknowledged.
     let mut popped = Vec::new();
     until("three batches", async || {
         popped.extend(scene.pop(&theirs, GROUP).await);
@@ -297,7 +297,7 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     assert_eq!(twice, [""; 0], "the first of them was done");
     assert_eq!(behaviour(&scene, &ours, "Ours").await, expected);
 
-    // The other direction: some of these messages are on lease.
+    // Now the other direction, with some of these messages in flight.
     let open: BTreeSet<String> = (0..MESSAGES).map(|n| format!("back-{n}")).collect();
     for (n, body) in (0..).zip(&open) {
         scene.sent(&ours, n % QUEUES, body, "").await;

@@ -1,18 +1,18 @@
-//! One request of each code, and who sends it. Apache's broker was asked with them for
-//! `decisions-5.3.3.txt`, and the test of our own table of requests sends the same.
+//! One request for each code, and the users who send it. `decisions-5.3.3.txt` records how Apache's
+//! broker answered these requests, and the test of our own request table sends the same ones.
 
 use std::fmt::Write as _;
 
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use protocol::{RemotingCommand, request_code as code};
 
-/// The cluster of the broker that is asked.
+/// The cluster name of the broker that receives the requests.
 pub(crate) const CLUSTER: &str = "mixed";
 pub(crate) const ADMINISTRATOR: &str = "administrator";
 /// The password of all users.
 pub(crate) const PASSWORD: &str = "secret-of-all";
 
-/// Who asks: the column in the table, the user, the password, the topic and the group.
+/// The senders of requests. Each has its column in the table, user, password, topic and group.
 const ASKERS: [(&str, &str, &str, &str, &str); 7] = [
     ("anonymous", "", "", "own", "own"),
     ("signature", "owner", "wrong", "own", "own"),
@@ -22,10 +22,10 @@ const ASKERS: [(&str, &str, &str, &str, &str); 7] = [
     ("cluster", "operator", PASSWORD, "own", "own"),
     ("administrator", ADMINISTRATOR, PASSWORD, "own", "own"),
 ];
-/// Each of these actions has a user who may do nothing else, but this with everything.
+/// For each of these actions there is a user who may perform only that action, on every resource.
 const ACTIONS: [&str; 7] = ["Pub", "Sub", "Create", "Update", "Delete", "Get", "List"];
 
-/// All users without the administrator, with their permissions.
+/// All users except the administrator, with their permissions.
 pub(crate) fn users() -> Vec<(UserInfo, AclInfo)> {
     let of_actions = ACTIONS.map(|action| {
         let everything = &["Topic:*", "Group:*", "Cluster:*"][..];
@@ -67,13 +67,13 @@ pub(crate) fn users() -> Vec<(UserInfo, AclInfo)> {
 
 /// A request of a user.
 pub(crate) struct UserRequest {
-    /// Empty for nobody.
+    /// The user's name. Empty for an anonymous request.
     pub(crate) user: &'static str,
     pub(crate) password: &'static str,
     pub(crate) request: RemotingCommand,
 }
 
-/// Everything that is asked about one code.
+/// All requests that are sent for one request code.
 pub(crate) fn asks(request: i32) -> Vec<UserRequest> {
     let askers = ASKERS.into_iter();
     let by_name = askers.map(|(_, user, password, topic, group)| (user, password, topic, group));
@@ -88,8 +88,8 @@ pub(crate) fn asks(request: i32) -> Vec<UserRequest> {
         .collect()
 }
 
-/// The row of a code in the table: `yes` or `no` for each asker, then the actions of which one is
-/// enough. `allowed` has the decision about each of the [`asks`].
+/// Formats the table row of a request code: `yes` or `no` for each sender, then the actions of
+/// which any one is sufficient. `allowed` has the decision for each of the [`asks`].
 pub(crate) fn row(request: i32, allowed: &[bool]) -> String {
     let mut row = format!("{request:<7} {:<42}", code::name(request));
     let (by_name, by_action) = allowed.split_at(ASKERS.len());
@@ -117,8 +117,8 @@ pub(crate) fn title() -> String {
     format!("{:<7} {:<42} {columns} actions", "code", "request")
 }
 
-/// A request with this code that names a topic and a group, in all fields that Apache's broker
-/// wants to have.
+/// A request with this code that names a topic and a group in all fields that Apache's broker
+/// requires.
 fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
     let mut command = RemotingCommand::request(request);
     let texts = [

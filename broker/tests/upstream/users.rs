@@ -1,5 +1,5 @@
-//! Users and permissions of Apache's 5.3.3 broker: what it decides about each request, and how its
-//! users come to ours.
+//! Users and permissions of Apache's 5.3.3 broker: how it authorizes each request, and how its
+//! users are migrated to our broker.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,16 +15,17 @@ use remoting::Credentials;
 use crate::cluster::*;
 use crate::requests::{self, ADMINISTRATOR, PASSWORD, UserRequest};
 
-/// The decisions of Apache's broker. `RECORD=1 cargo test --test clients replication` writes them.
+/// The decisions of Apache's broker. `RECORD=1 cargo test --workspace --test clients replication` writes them.
 const RECORDED: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/upstream/decisions-5.3.3.txt"
 );
-/// Some requests have no response. A refusal always is one, and needs no time.
+/// The time after which a request is assumed to have no response. A rejection always has a
+/// response, which comes immediately.
 const NO_ANSWER: Duration = Duration::from_secs(60);
-/// How often a request is sent while the broker is too busy for it.
+/// How many times a request is sent while the broker is too busy for it.
 const ATTEMPTS: usize = 10;
-/// Number of requests at the same time.
+/// The number of concurrent requests.
 const AT_ONCE: usize = 16;
 
 fn as_user(admin: &AdminClient, user: &str, password: &str) -> AdminClient {
@@ -39,7 +40,7 @@ fn as_user(admin: &AdminClient, user: &str, password: &str) -> AdminClient {
     admin.signed_as(credentials)
 }
 
-/// What a broker with users has in its file.
+/// The configuration lines of a broker that has users.
 fn secured() -> String {
     let provider = "org.apache.rocketmq.auth";
     format!(
@@ -53,7 +54,7 @@ fn secured() -> String {
     )
 }
 
-/// A user with everything that permissions can have.
+/// A disabled user whose permissions use every feature of an ACL.
 fn disabled() -> (UserInfo, AclInfo) {
     let user = UserInfo {
         username: "disabled".to_owned(),
@@ -87,7 +88,7 @@ fn disabled() -> (UserInfo, AclInfo) {
     (user, AclInfo { policies, subject })
 }
 
-/// Whether access control has refused the request. Apache's broker has the same code for some wrong
+/// Whether access control rejected the request. Apache's broker uses the same code for some invalid
 /// requests.
 fn is_refusal(response: Option<&RemotingCommand>) -> bool {
     const REASONS: [&str; 3] = [
@@ -130,7 +131,7 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
         admin.grant(&java, acl).await.unwrap();
     }
 
-    // Our broker takes the users over, and they are the same there.
+    // Our broker imports the users, which must be unchanged there.
     let conf = scene.conf(
         "ours",
         "users-b",
@@ -161,7 +162,7 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
 
     let mut codes: Vec<i32> = served().chain(SERVED_DIRECTLY).collect();
     codes.sort_unstable();
-    // The broker's first decisions are slow, so they do not count.
+    // Warm up the broker: its first decisions are slow, so they are not recorded.
     for ask in requests::asks(codes[0]) {
         let signed = as_user(&scene.admin, ask.user, ask.password).with_timeout(NO_ANSWER);
         let _ = signed.invoke(&java, ask.request).await;

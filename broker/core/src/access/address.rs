@@ -1,5 +1,5 @@
-//! White lists of addresses, in the forms that upstream knows: `*`, `10.0.0.*`, `10.0.1-3.*`,
-//! `10.0.0.{1,2}`, several of them with commas, and the same for IPv6.
+//! Address whitelists, in the forms that upstream accepts: `*`, `10.0.0.*`, `10.0.1-3.*`,
+//! `10.0.0.{1,2}`, a comma-separated list of these, and the same for IPv6.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ enum IpAddressRange {
     V6([(u16, u16); 8]),
 }
 
-/// A set of addresses. An empty text matches none.
+/// A set of IP addresses. The empty string parses to a set that matches no address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressWhitelist {
     matches_all: bool,
@@ -18,21 +18,21 @@ pub struct AddressWhitelist {
 }
 
 impl AddressWhitelist {
-    /// Reads a text; `None` if it is not valid.
+    /// Parses a whitelist. Returns `None` if `text` is invalid.
     pub fn read(text: &str) -> Option<Self> {
-        let mut found = Self::default();
-        for part in outside_of_braces(text.trim()) {
+        let mut whitelist = Self::default();
+        for part in split_outside_braces(text.trim()) {
             match part.trim() {
                 "" => {}
-                "*" => found.matches_all = true,
+                "*" => whitelist.matches_all = true,
                 part => {
-                    for one in expand_braces(part)? {
-                        found.ranges.push(range(&one)?);
+                    for pattern in expand_braces(part)? {
+                        whitelist.ranges.push(parse_range(&pattern)?);
                     }
                 }
             }
         }
-        Some(found)
+        Some(whitelist)
     }
 
     /// Whether the address is in the set.
@@ -43,6 +43,7 @@ impl AddressWhitelist {
                 .zip(ranges)
                 .all(|(part, (low, high))| (low..=high).contains(&part))
         }
+
         self.matches_all
             || self.ranges.iter().any(|range| match (range, address) {
                 (IpAddressRange::V4(ranges), IpAddr::V4(ip)) => {
@@ -55,30 +56,37 @@ impl AddressWhitelist {
 }
 
 /// Splits at the commas that are not between braces.
-fn outside_of_braces(text: &str) -> impl Iterator<Item = &str> {
-    let mut inside = false;
+fn split_outside_braces(text: &str) -> impl Iterator<Item = &str> {
+    let mut is_in_braces = false;
     text.split(move |c| {
         match c {
-            '{' => inside = true,
-            '}' => inside = false,
+            '{' => is_in_braces = true,
+            '}' => is_in_braces = false,
             _ => {}
         }
-        c == ',' && !inside
+        c == ',' && !is_in_braces
     })
 }
 
-/// `10.0.0.{1,2}` means `10.0.0.1` and `10.0.0.2`.
+/// Expands `10.0.0.{1,2}` to `10.0.0.1` and `10.0.0.2`. Returns `None` if the braces are unclosed
+/// or there is more than one pair.
 fn expand_braces(text: &str) -> Option<Vec<String>> {
     let Some((before, rest)) = text.split_once('{') else {
         return Some(vec![text.to_owned()]);
     };
     let (choices, after) = rest.split_once('}')?;
-    let choices = choices.split(',').map(str::trim);
-    // More braces would mean every combination, which upstream does not know either.
-    (!after.contains('{')).then(|| choices.map(|c| format!("{before}{c}{after}")).collect())
+
+    // More braces would mean every combination, which upstream does not support either.
+    if after.contains('{') {
+        return None;
+    }
+
+    let expand = |choice: &str| format!("{before}{}{after}", choice.trim());
+    Some(choices.split(',').map(expand).collect())
 }
 
-fn range(text: &str) -> Option<IpAddressRange> {
+/// Parses an address, or a pattern with wildcards and ranges but without braces.
+fn parse_range(text: &str) -> Option<IpAddressRange> {
     if let Ok(ip) = text.parse() {
         return Some(match ip {
             IpAddr::V4(ip) => {
@@ -87,34 +95,40 @@ fn range(text: &str) -> Option<IpAddressRange> {
             IpAddr::V6(ip) => IpAddressRange::V6(ip.segments().map(|part| (part, part))),
         });
     }
+
     if text.contains(':') {
-        parts(text, ':', 16, u16::MAX).map(IpAddressRange::V6)
+        parse_parts(text, ':', 16, u16::MAX).map(IpAddressRange::V6)
     } else {
-        parts(text, '.', 10, u8::MAX.into()).map(IpAddressRange::V4)
+        parse_parts(text, '.', 10, u8::MAX.into()).map(IpAddressRange::V4)
     }
 }
 
-/// The ranges between the separators. A `*` at the end stands for all parts that follow.
-fn parts<const N: usize>(
+/// Parses the range of each part of an address pattern. A trailing `*` stands for all remaining
+/// parts.
+fn parse_parts<const N: usize>(
     text: &str,
     separator: char,
     radix: u32,
-    most: u16,
+    max_value: u16,
 ) -> Option<[(u16, u16); N]> {
-    let number = |text: &str| {
-        let number = u16::from_str_radix(text.trim(), radix).ok();
-        number.filter(|number| *number <= most)
+    let parse_number = |digits: &str| {
+        u16::from_str_radix(digits.trim(), radix)
+            .ok()
+            .filter(|number| *number <= max_value)
     };
-    let mut ranges = [(0, most); N];
-    let written: Vec<&str> = text.split(separator).collect();
-    if written.len() > N || written.len() < N && written.last() != Some(&"*") {
+
+    let parts: Vec<&str> = text.split(separator).collect();
+    let is_incomplete = parts.len() < N && parts.last() != Some(&"*");
+    if parts.len() > N || is_incomplete {
         return None;
     }
-    for (range, part) in ranges.iter_mut().zip(written) {
+
+    let mut ranges = [(0, max_value); N];
+    for (range, part) in ranges.iter_mut().zip(parts) {
         *range = match part.split_once('-') {
             _ if part == "*" => continue,
-            Some((low, high)) => (number(low)?, number(high)?),
-            None => (number(part)?, number(part)?),
+            Some((low, high)) => (parse_number(low)?, parse_number(high)?),
+            None => (parse_number(part)?, parse_number(part)?),
         };
         if range.0 > range.1 {
             return None;

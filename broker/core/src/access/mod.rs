@@ -1,7 +1,8 @@
 //! Access control: who may do what with which topics and groups.
 //!
-//! [`plain`] has the accounts of upstream's `plain_acl.yml`, [`users`] the users of 5.3. What a
-//! request needs is in the broker's table of requests; the decisions here are functions over data.
+//! [`plain`] implements the accounts of upstream's `plain_acl.yml`, and [`users`] the users of
+//! RocketMQ 5.3. The broker's request table says which permissions a request needs; this module
+//! makes the access decisions from that data.
 
 pub mod address;
 pub mod plain;
@@ -19,26 +20,26 @@ use smallvec::SmallVec;
 pub struct AclActionSet(u8);
 
 impl AclActionSet {
-    /// Nothing.
+    /// No action.
     pub const NONE: Self = Self(0);
     /// Send messages.
     pub const PUB: Self = Self(1);
     /// Consume messages.
     pub const SUB: Self = Self(2);
-    /// Create.
+    /// Create a resource.
     pub const CREATE: Self = Self(4);
-    /// Change.
+    /// Update a resource.
     pub const UPDATE: Self = Self(8);
-    /// Delete.
+    /// Delete a resource.
     pub const DELETE: Self = Self(16);
     /// Read settings and statistics.
     pub const GET: Self = Self(32);
     /// List names.
     pub const LIST: Self = Self(64);
-    /// Everything.
+    /// All actions.
     pub const ALL: Self = Self(127);
 
-    /// Both sets together.
+    /// Returns the union of the two sets.
     #[must_use]
     pub const fn or(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -55,7 +56,7 @@ impl AclActionSet {
     }
 }
 
-/// Something that a request concerns.
+/// The kind of resource that a request accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AclResourceType {
     /// A topic.
@@ -66,44 +67,46 @@ pub enum AclResourceType {
     Cluster,
 }
 
-/// A topic or group that a request names, and what the request does with it. The permission for one
-/// of the actions is enough.
+/// A resource that a request accesses, and the actions that the request performs on it. Permission
+/// for any one of the actions is sufficient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestedAclResource<'a> {
-    /// Topic or group.
+    /// The kind of the resource.
     pub kind: AclResourceType,
-    /// Its name.
+    /// The name of the resource.
     pub name: Cow<'a, str>,
-    /// What the request does.
+    /// The actions that the request performs on the resource.
     pub actions: AclActionSet,
 }
 
-/// What a request needs.
+/// The permissions that a request requires.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequiredAclPermissions<'a> {
-    /// Everything that it names.
+    /// All resources that the request accesses.
     pub resources: SmallVec<[RequestedAclResource<'a>; 2]>,
-    /// With the accounts of `plain_acl.yml`, only administrators may send it.
+    /// Whether only administrators may send the request. Applies to `plain_acl.yml` accounts.
     pub needs_admin: bool,
-    /// With the users of 5.3, only super users may send it.
+    /// Whether only super users may send the request. Applies to the users of RocketMQ 5.3.
     pub needs_super_user: bool,
 }
 
-/// Most bytes of a name that a refusal or a line of the audit log repeats. Valid names of users,
-/// topics and groups are not longer.
+/// The maximum length of a name quoted in a denial message or in the audit log, in bytes. Valid
+/// user, topic and group names never exceed it.
 pub const MAX_QUOTED_BYTES: usize = 255;
 
-/// A client's text as a refusal may repeat it: short, and without control characters.
+/// Makes client-supplied text safe to quote in a denial message: truncates it and replaces control
+/// characters.
 pub fn quoted(text: &str) -> String {
-    let kept = &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)];
-    let cut = if kept.len() < text.len() { "…" } else { "" };
-    kept.replace(char::is_control, "?") + cut
+    let prefix = &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)];
+    let ellipsis = if prefix.len() < text.len() { "…" } else { "" };
+    prefix.replace(char::is_control, "?") + ellipsis
 }
 
-/// Why a request is refused. The text is for the client, and does not tell whether a user exists.
+/// Why a request is denied. The message is sent to the client and does not reveal whether a user
+/// exists.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AclAccessDenied {
-    /// It has no user.
+    /// The request has no access key.
     #[error(
         "access control is on, and the request is not signed: give the client an access key and a secret key"
     )]
@@ -111,13 +114,13 @@ pub enum AclAccessDenied {
     /// The user is unknown.
     #[error("Check signature failed for accessKey={0}")]
     Unknown(String),
-    /// Another secret, or the request was changed on its way.
+    /// The request was signed with the wrong secret, or was modified in transit.
     #[error("Check signature failed for accessKey={0}")]
     Signature(String),
-    /// A user of 5.3 is disabled.
+    /// The RocketMQ 5.3 user is disabled.
     #[error("User:{0} is disabled")]
     Disabled(String),
-    /// A user of 5.3 lacks a permission.
+    /// The RocketMQ 5.3 user lacks a permission.
     #[error("User:{user} has no permission: {missing}")]
     Forbidden {
         /// The user's name.
@@ -125,7 +128,7 @@ pub enum AclAccessDenied {
         /// What the user may not do.
         missing: String,
     },
-    /// The user lacks a permission.
+    /// The `plain_acl.yml` account lacks a permission.
     #[error("accessKey={user} has no permission: {missing}")]
     Permission {
         /// The user's name.
@@ -136,7 +139,8 @@ pub enum AclAccessDenied {
 }
 
 impl AclAccessDenied {
-    /// Refuses an unknown user, after the same work as for a wrong signature.
+    /// Denies an unknown user. It still checks a signature, so that the response time does not
+    /// reveal whether the user exists.
     pub(crate) fn unknown(user: &str, is_signed: impl FnOnce(&SigningKey) -> bool) -> Self {
         static NOBODY: LazyLock<SigningKey> = LazyLock::new(|| SigningKey::new(""));
         std::hint::black_box(is_signed(&NOBODY));
@@ -144,19 +148,19 @@ impl AclAccessDenied {
     }
 }
 
-/// Numbers of refused requests, for metrics.
+/// Counts of denied requests, for metrics.
 #[derive(Debug, Default)]
 pub struct AclDenialCounters {
-    /// Without a user, or with an unknown one.
+    /// Requests without a user, or from an unknown or disabled user.
     pub unsigned: AtomicU64,
-    /// With a wrong signature.
+    /// Requests with an invalid signature.
     pub bad_signature: AtomicU64,
-    /// Without permission.
+    /// Requests whose user lacks a permission.
     pub no_permission: AtomicU64,
 }
 
 impl AclDenialCounters {
-    /// Counts a refusal.
+    /// Counts one denied request.
     pub fn count(&self, denied: &AclAccessDenied) {
         let counter = match denied {
             AclAccessDenied::Unsigned

@@ -1,8 +1,8 @@
 //! The accounts of `plain_acl.yml` and of the files in the directory `acl` beside it (upstream
 //! `PlainPermissionManager`).
 //!
-//! All files are read again when one of them has changed. If one cannot be used, the previous
-//! accounts stay in force.
+//! All files are reloaded when any of them changes. If a file is unreadable or invalid, the
+//! previous accounts stay in effect.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -26,20 +26,20 @@ use super::{
 };
 use crate::config_file;
 
-/// The file with the accounts.
+/// The main accounts file.
 const ACL_FILE: &str = "plain_acl.yml";
-/// The directory with further files.
+/// The directory that holds additional accounts files.
 const ACL_DIR: &str = "acl";
-/// A file in that directory that belongs to upstream's tools.
+/// A file in [`ACL_DIR`] that belongs to upstream's tools and is skipped.
 const TOOLS_ACL_FILE: &str = "tools.yml";
-/// Directories in [`ACL_DIR`] are read up to this depth, so that a link to a parent has an end.
+/// Directories in [`ACL_DIR`] are read up to this depth, so that a symlink loop terminates.
 const MAX_DEPTH: usize = 8;
-/// Names and secrets are longer than this, as in upstream.
+/// Access keys and secret keys must be longer than this, as in upstream.
 const TOO_SHORT: usize = 6;
-/// Everybody with an account may send traces here.
+/// The message trace topic, to which every account may send.
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 
-/// Why a file cannot be used. The text never has a secret.
+/// Why an accounts file cannot be loaded. The message never contains a secret.
 #[derive(Debug, thiserror::Error)]
 #[error("{}{}: {reason}", .path.display(), .line.map_or_else(String::new, |line| format!(":{line}")))]
 pub struct PlainAclError {
@@ -48,7 +48,7 @@ pub struct PlainAclError {
     reason: PlainAclErrorKind,
 }
 
-/// What is wrong with a file of accounts, without its path and line.
+/// The cause of a [`PlainAclError`], without the path and line.
 #[derive(Debug, thiserror::Error)]
 pub enum PlainAclErrorKind {
     #[error(transparent)]
@@ -84,7 +84,7 @@ pub enum PlainAclEditError {
     Io(#[from] std::io::Error),
 }
 
-/// A file as it is written.
+/// The serialized form of an accounts file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct PlainAclFile<A> {
@@ -114,16 +114,16 @@ struct AclFileVersion {
     timestamp: i64,
 }
 
-/// An account as it is written, and as the requests of the tools have it.
+/// The serialized form of an account, as used in the files and in admin requests.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PlainAccessConfig {
     /// The user's name.
     pub access_key: String,
-    /// The secret.
+    /// The secret that signs the user's requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_key: Option<String>,
-    /// Addresses from which the user need not sign.
+    /// Addresses from which the user's requests need no signature.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub white_remote_address: Option<String>,
     /// Whether the user is an administrator.
@@ -135,10 +135,10 @@ pub struct PlainAccessConfig {
     /// Permission for groups that are not listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_group_perm: Option<String>,
-    /// `topic=permission`.
+    /// Permissions for individual topics, each as `topic=permission`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic_perms: Option<Vec<String>>,
-    /// `group=permission`.
+    /// Permissions for individual groups, each as `group=permission`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group_perms: Option<Vec<String>>,
 }
@@ -149,22 +149,22 @@ impl std::fmt::Debug for PlainAccessConfig {
     }
 }
 
-/// A change that the tools ask for.
+/// A change to the accounts files, requested by an admin tool.
 #[derive(Clone, Debug)]
 pub enum PlainAclEdit {
     /// Creates an account, or changes the given fields of one.
     Account(PlainAccessConfig),
     /// Deletes the account with this name.
     Delete(String),
-    /// Sets the addresses that need no account, in this file or the main one.
+    /// Sets the global address whitelist in the given file, or else in the main file.
     White(Vec<String>, Option<PathBuf>),
 }
 
-/// Which messages a user may send and receive.
-fn permission(text: &str) -> Option<AclActionSet> {
-    let mut all = AclActionSet::default();
+/// Parses a permission such as `PUB|SUB`. Returns `None` if it contains an unknown word.
+fn parse_permission(text: &str) -> Option<AclActionSet> {
+    let mut actions = AclActionSet::default();
     for word in text.split('|') {
-        all = all.or(match word.trim() {
+        actions = actions.or(match word.trim() {
             "PUB" => AclActionSet::PUB,
             "SUB" => AclActionSet::SUB,
             "ANY" => AclActionSet::PUB.or(AclActionSet::SUB),
@@ -172,7 +172,7 @@ fn permission(text: &str) -> Option<AclActionSet> {
             _ => return None,
         });
     }
-    Some(all)
+    Some(actions)
 }
 
 /// The permissions of a user for topics, or for groups.
@@ -185,25 +185,28 @@ struct PlainAclPermissions {
 impl PlainAclPermissions {
     fn read(
         default: Option<&String>,
-        listed: Option<&Vec<String>>,
+        entries: Option<&Vec<String>>,
     ) -> Result<Self, PlainAclErrorKind> {
         let invalid = |text: &str| PlainAclErrorKind::InvalidPermission(text.to_owned());
         let default = default.map_or("", String::as_str);
-        let mut read = Self {
+        let mut permissions = Self {
             by_resource: HashMap::new(),
-            default_actions: permission(default).ok_or_else(|| invalid(default))?,
+            default_actions: parse_permission(default).ok_or_else(|| invalid(default))?,
         };
-        for entry in listed.into_iter().flatten() {
+
+        for entry in entries.into_iter().flatten() {
             let (name, text) = entry
                 .split_once('=')
                 .ok_or_else(|| PlainAclErrorKind::MissingPermission(entry.clone()))?;
-            let actions = permission(text).ok_or_else(|| invalid(entry))?;
+            let actions = parse_permission(text).ok_or_else(|| invalid(entry))?;
+
             // Upstream keeps groups under the names of their retry topics.
             let name = name.trim();
             let name = name.strip_prefix(RETRY).unwrap_or(name);
-            read.by_resource.insert(name.into(), actions);
+            permissions.by_resource.insert(name.into(), actions);
         }
-        Ok(read)
+
+        Ok(permissions)
     }
 
     fn allow(&self, name: &str, needed: AclActionSet) -> bool {
@@ -214,6 +217,7 @@ impl PlainAclPermissions {
     }
 }
 
+/// The prefix of retry topics. Some files list a group under the name of its retry topic.
 const RETRY: &str = protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 #[derive(Debug)]
@@ -221,7 +225,8 @@ struct PlainAclAccount {
     secret: SigningKey,
     address_whitelist: AddressWhitelist,
     is_admin: bool,
-    /// An administrator with permissions of their own has only these for messages, as in 4.9.
+    /// Whether the account lists topic or group permissions. If an administrator does, those
+    /// permissions restrict its sending and consuming, as in RocketMQ 4.9.
     is_restricted_admin: bool,
     topic_permissions: PlainAclPermissions,
     group_permissions: PlainAclPermissions,
@@ -230,21 +235,23 @@ struct PlainAclAccount {
 
 impl PlainAclAccount {
     fn read(config: &PlainAccessConfig, file: &Path) -> Result<Self, PlainAclErrorKind> {
-        let key = &config.access_key;
-        if key.len() <= TOO_SHORT {
-            return Err(PlainAclErrorKind::ShortAccessKey(key.clone()));
+        let access_key = &config.access_key;
+        if access_key.len() <= TOO_SHORT {
+            return Err(PlainAclErrorKind::ShortAccessKey(access_key.clone()));
         }
+
         let secret = config.secret_key.as_deref().unwrap_or_default();
         if secret.len() <= TOO_SHORT {
             return Err(PlainAclErrorKind::ShortSecretKey {
-                access_key: key.clone(),
+                access_key: access_key.clone(),
             });
         }
-        let white = config.white_remote_address.as_deref().unwrap_or_default();
+
+        let whitelist = config.white_remote_address.as_deref().unwrap_or_default();
         Ok(Self {
             secret: SigningKey::new(secret),
-            address_whitelist: AddressWhitelist::read(white)
-                .ok_or_else(|| PlainAclErrorKind::InvalidAddress(white.to_owned()))?,
+            address_whitelist: AddressWhitelist::read(whitelist)
+                .ok_or_else(|| PlainAclErrorKind::InvalidAddress(whitelist.to_owned()))?,
             is_admin: config.admin == Some(true),
             is_restricted_admin: [&config.topic_perms, &config.group_perms]
                 .into_iter()
@@ -262,14 +269,17 @@ impl PlainAclAccount {
         })
     }
 
-    /// Accounts know only `PUB` and `SUB`. Who has one of them on a topic, or `SUB` on a group, may
-    /// also read its statistics and move its offsets.
+    /// Returns whether the account may access `resource`.
+    ///
+    /// Accounts only have `PUB` and `SUB` permissions. Either one on a topic, or `SUB` on a group,
+    /// also allows reading its statistics and changing its offsets.
     fn allows(&self, resource: &RequestedAclResource<'_>) -> bool {
-        let messages = AclActionSet::PUB.or(AclActionSet::SUB);
-        let uses_messages = resource.actions.intersects(messages);
+        let message_actions = AclActionSet::PUB.or(AclActionSet::SUB);
+        let uses_messages = resource.actions.intersects(message_actions);
         if self.is_admin && !(self.is_restricted_admin && uses_messages) {
             return true;
         }
+
         let name = &resource.name;
         match resource.kind {
             AclResourceType::Topic
@@ -280,7 +290,7 @@ impl PlainAclAccount {
             AclResourceType::Topic if uses_messages => {
                 self.topic_permissions.allow(name, resource.actions)
             }
-            AclResourceType::Topic => self.topic_permissions.allow(name, messages),
+            AclResourceType::Topic => self.topic_permissions.allow(name, message_actions),
             AclResourceType::Group => self.group_permissions.allow(name, AclActionSet::SUB),
             AclResourceType::Cluster => false,
         }
@@ -297,22 +307,26 @@ pub struct PlainAclAccountTable {
 }
 
 impl PlainAclAccountTable {
-    /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it
-    /// needs; both are called only if the decision depends on them.
+    /// Decides whether a request is allowed.
+    ///
+    /// `is_signed` verifies the request's signature, and `required_permissions` computes the
+    /// permissions that it needs. Each is called only if the decision depends on it.
     pub fn authorize<'a>(
         &self,
         from: IpAddr,
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-        wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
+        required_permissions: impl FnOnce() -> RequiredAclPermissions<'a>,
     ) -> Result<(), AclAccessDenied> {
         if self
             .global_whitelists
             .iter()
-            .any(|white| white.contains(from))
+            .any(|whitelist| whitelist.contains(from))
         {
             return Ok(());
         }
+
+        // Authenticate the account, by its address whitelist or by the signature.
         let user = access_key
             .filter(|key| !key.is_empty())
             .ok_or(AclAccessDenied::Unsigned)?;
@@ -325,39 +339,28 @@ impl PlainAclAccountTable {
         if !is_signed(&account.secret) {
             return Err(AclAccessDenied::Signature(user.to_owned()));
         }
-        let lacks = |missing: String| AclAccessDenied::Permission {
+
+        let deny = |missing: String| AclAccessDenied::Permission {
             user: user.to_owned(),
             missing,
         };
-        let wanted = wanted();
-        let is_of_cluster = |r: &RequestedAclResource<'_>| r.kind == AclResourceType::Cluster;
-        let needs_admin = wanted.needs_admin
-            || wanted.needs_super_user
-            || wanted.resources.iter().any(is_of_cluster);
+        let required = required_permissions();
+        let resources = &required.resources;
+
+        let needs_admin = required.needs_admin
+            || required.needs_super_user
+            || resources.iter().any(|r| r.kind == AclResourceType::Cluster);
         if needs_admin && !account.is_admin {
-            return Err(lacks(
-                "only administrators may send this request".to_owned(),
-            ));
+            return Err(deny("only administrators may send this request".to_owned()));
         }
-        wanted
-            .resources
-            .iter()
-            .find(|r| !account.allows(r))
-            .map_or(Ok(()), |r| {
-                let verb = if r.actions.intersects(AclActionSet::PUB) {
-                    "PUB"
-                } else {
-                    "SUB"
-                };
-                let kind = match r.kind {
-                    AclResourceType::Group => "group",
-                    _ => "topic",
-                };
-                Err(lacks(format!("{verb} on the {kind} {}", quoted(&r.name))))
-            })
+
+        match resources.iter().find(|resource| !account.allows(resource)) {
+            Some(resource) => Err(deny(describe_permission(resource))),
+            None => Ok(()),
+        }
     }
 
-    /// Differs from that of all accounts that were read before.
+    /// A number that identifies this table. Every reload produces a new one.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -367,48 +370,70 @@ impl PlainAclAccountTable {
         self.by_access_key.len()
     }
 
-    /// Whether there is neither an account nor an address that needs none.
+    /// Whether the table has neither an account nor a global whitelist.
     pub fn is_empty(&self) -> bool {
         self.by_access_key.is_empty() && self.global_whitelists.is_empty()
     }
 
+    /// Parses `text`, the content of the file at `path`, and adds its whitelists and accounts.
     fn add(&mut self, path: &Path, text: &str) -> Result<(), PlainAclError> {
         let file: PlainAclFile<Spanned<PlainAccessConfig>> = parse(path, text)?;
-        let refuse = |line, reason| PlainAclError {
+        let error_at = |line, reason| PlainAclError {
             path: path.to_owned(),
             line,
             reason,
         };
-        for text in file.global_white_remote_addresses.into_iter().flatten() {
-            let read = AddressWhitelist::read(&text);
-            let read = read.ok_or_else(|| refuse(None, PlainAclErrorKind::InvalidAddress(text)))?;
-            self.global_whitelists.push(read);
+
+        for addresses in file.global_white_remote_addresses.into_iter().flatten() {
+            let whitelist = AddressWhitelist::read(&addresses)
+                .ok_or_else(|| error_at(None, PlainAclErrorKind::InvalidAddress(addresses)))?;
+            self.global_whitelists.push(whitelist);
         }
-        for written in file.accounts.into_iter().flatten() {
-            let line = Some(written.referenced.line());
-            let account = PlainAclAccount::read(&written.value, path);
-            let account = account.map_err(|reason| refuse(line, reason))?;
-            let key = written.value.access_key.into_boxed_str();
-            // The first one counts, as in upstream.
-            if let Some(other) = self.by_access_key.get(&key) {
+
+        for config in file.accounts.into_iter().flatten() {
+            let line = Some(config.referenced.line());
+            let account = PlainAclAccount::read(&config.value, path)
+                .map_err(|reason| error_at(line, reason))?;
+            let key = config.value.access_key.into_boxed_str();
+
+            // The first account with a given access key takes effect, as in upstream.
+            if let Some(existing) = self.by_access_key.get(&key) {
                 tracing::warn!(
                     "{}:{}: the accessKey {key} is in {} already; this account has no effect",
                     path.display(),
-                    written.referenced.line(),
-                    other.source_file.display()
+                    config.referenced.line(),
+                    existing.source_file.display()
                 );
             } else {
                 self.by_access_key.insert(key, account);
             }
         }
-        let version = file.data_version.and_then(|all| all.first().copied());
+
+        let version = file
+            .data_version
+            .and_then(|versions| versions.first().copied());
         self.file_versions
             .push((path.to_owned(), version.unwrap_or_default()));
         Ok(())
     }
 }
 
-/// Reads a file. An error names the line but does not quote it, because it may have a secret.
+/// Names the permission that access to `resource` requires, for a denial message.
+fn describe_permission(resource: &RequestedAclResource<'_>) -> String {
+    let verb = if resource.actions.intersects(AclActionSet::PUB) {
+        "PUB"
+    } else {
+        "SUB"
+    };
+    let kind = match resource.kind {
+        AclResourceType::Group => "group",
+        _ => "topic",
+    };
+    format!("{verb} on the {kind} {}", quoted(&resource.name))
+}
+
+/// Parses an accounts file. An error gives the line number but does not quote the line, which may
+/// contain a secret.
 fn parse<A: for<'a> Deserialize<'a>>(
     path: &Path,
     text: &str,
@@ -417,139 +442,160 @@ fn parse<A: for<'a> Deserialize<'a>>(
     if text.lines().all(is_blank) {
         return Ok(PlainAclFile::default());
     }
+
     let options = serde_saphyr::options! {
         with_snippet: false,
         duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins,
     };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| PlainAclError {
         path: path.to_owned(),
-        line: error.location().map(|at| at.line()),
+        line: error.location().map(|location| location.line()),
         reason: PlainAclErrorKind::Syntax(error.to_string().lines().take(1).collect()),
     })
 }
 
-/// The files in their order: those of the directory first.
-fn files(directory: &Path) -> Result<Vec<PathBuf>, PlainAclError> {
-    fn below(
-        directory: &Path,
-        depth: usize,
-        found: &mut Vec<PathBuf>,
-    ) -> Result<(), PlainAclError> {
-        use std::io::ErrorKind::{NotADirectory, NotFound};
-        let listed = std::fs::read_dir(directory)
-            .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-        let mut paths: Vec<PathBuf> = match listed {
-            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(()),
-            listed => listed.map_err(|error| PlainAclError {
-                path: directory.to_owned(),
-                line: None,
-                reason: PlainAclErrorKind::Read(error),
-            })?,
-        };
-        paths.sort();
-        for path in paths {
-            // Kubernetes keeps the files of a mounted Secret in hidden directories, and links to
-            // them.
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let hidden = name.starts_with('.') || name == TOOLS_ACL_FILE;
-            let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
-            if path.is_dir() && !hidden && depth < MAX_DEPTH {
-                below(&path, depth + 1, found)?;
-            } else if is_yaml && !hidden {
-                found.push(path);
-            }
-        }
-        Ok(())
-    }
-    let mut found = Vec::new();
-    below(&directory.join(ACL_DIR), 0, &mut found)?;
-    found.push(directory.join(ACL_FILE));
-    Ok(found)
+/// Lists the accounts files in order of precedence: those in [`ACL_DIR`], then the main file.
+fn list_files(directory: &Path) -> Result<Vec<PathBuf>, PlainAclError> {
+    let mut files = Vec::new();
+    collect_yaml_files(&directory.join(ACL_DIR), 0, &mut files)?;
+    files.push(directory.join(ACL_FILE));
+    Ok(files)
 }
 
-/// The accounts as they are written, to make users of 5.3 of them. Of several with the same name
-/// the first one counts.
+/// Appends the YAML files under `directory` to `files`, recursively and in sorted order.
+fn collect_yaml_files(
+    directory: &Path,
+    depth: usize,
+    files: &mut Vec<PathBuf>,
+) -> Result<(), PlainAclError> {
+    use std::io::ErrorKind::{NotADirectory, NotFound};
+
+    let listing = std::fs::read_dir(directory)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> = match listing {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(()),
+        result => result.map_err(|error| PlainAclError {
+            path: directory.to_owned(),
+            line: None,
+            reason: PlainAclErrorKind::Read(error),
+        })?,
+    };
+    paths.sort();
+
+    for path in paths {
+        // Kubernetes keeps the files of a mounted Secret in hidden directories, and links to them.
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let is_ignored = name.starts_with('.') || name == TOOLS_ACL_FILE;
+        let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
+        if path.is_dir() && !is_ignored && depth < MAX_DEPTH {
+            collect_yaml_files(&path, depth + 1, files)?;
+        } else if is_yaml && !is_ignored {
+            files.push(path);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the accounts in their serialized form, for migration to RocketMQ 5.3 users. Of several
+/// accounts with the same name, only the first is returned.
 pub fn raw_accounts(directory: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclError> {
-    let seen = stamps(directory)?;
-    // This checks all values.
-    let accounts = load(&seen)?;
+    let files = fingerprint_files(directory)?;
+    // Loading the files validates all values.
+    let accounts = load(&files)?;
     if !accounts.global_whitelists.is_empty() {
         tracing::warn!(
             "globalWhiteRemoteAddresses has no effect with authenticationEnabled: clients at these addresses need a user"
         );
     }
-    let mut found = Vec::new();
-    for (path, _) in seen {
+
+    let mut configs = Vec::new();
+    for (path, _) in files {
         let Some(text) = read_file(&path)? else {
             continue;
         };
         let file: PlainAclFile<PlainAccessConfig> = parse(&path, &text)?;
-        found.extend(file.accounts.into_iter().flatten());
+        configs.extend(file.accounts.into_iter().flatten());
     }
+
     let mut names = std::collections::HashSet::new();
-    found.retain(|account| names.insert(account.access_key.clone()));
-    Ok(found)
+    configs.retain(|account| names.insert(account.access_key.clone()));
+    Ok(configs)
 }
 
-/// The accounts in force, and where they come from.
+/// Holds the accounts that are in effect, and reloads and edits their files.
 pub struct PlainAclManager {
     directory: PathBuf,
     accounts: ArcSwap<PlainAclAccountTable>,
-    /// The files that were read last. The lock lets only one thread read or write them.
+    /// The fingerprints of the files at the last reload. The lock also serializes all reading and
+    /// writing of the files.
     loaded_files: Mutex<Vec<(PathBuf, FileFingerprint)>>,
     has_reload_failed: AtomicBool,
-    /// Refused requests.
+    /// Counts of denied requests.
     pub denial_counters: AclDenialCounters,
 }
 
 impl PlainAclManager {
     /// Reads the files in `directory`.
     pub fn open(directory: &Path) -> Result<Self, PlainAclError> {
-        let seen = stamps(directory)?;
-        let accounts = load(&seen)?;
+        let files = fingerprint_files(directory)?;
+        let accounts = load(&files)?;
         if accounts.is_empty() {
             tracing::warn!(
                 "aclEnable=true, but {} has no account: every request is refused",
                 directory.join(ACL_FILE).display()
             );
         }
+
         Ok(Self {
             directory: directory.to_owned(),
             accounts: ArcSwap::from_pointee(accounts),
-            loaded_files: Mutex::new(seen),
+            loaded_files: Mutex::new(files),
             has_reload_failed: AtomicBool::new(false),
             denial_counters: AclDenialCounters::default(),
         })
     }
 
-    /// The accounts in force.
+    /// The accounts that are in effect.
     pub fn accounts(&self) -> arc_swap::Guard<Arc<PlainAclAccountTable>> {
         self.accounts.load()
     }
 
-    /// Whether the files have changed and cannot be used, so that earlier accounts are in force.
+    /// Whether the last reload failed, so that earlier accounts are still in effect.
     pub fn is_outdated(&self) -> bool {
         self.has_reload_failed.load(Ordering::Relaxed)
     }
 
-    /// Reads the files again if one has changed. Blocks.
+    /// Reloads the files if any of them has changed, and returns whether it did. Blocks on file
+    /// I/O.
     pub fn refresh(&self) -> Result<bool, PlainAclError> {
-        self.take(&mut self.loaded_files.lock())
+        self.reload_if_changed(&mut self.loaded_files.lock())
     }
 
-    fn take(&self, seen: &mut Vec<(PathBuf, FileFingerprint)>) -> Result<bool, PlainAclError> {
-        let listed = stamps(&self.directory);
-        // No listing is empty, so a failed one is reported once, like a file that cannot be used.
-        let now = listed.as_ref().cloned().unwrap_or_default();
-        if *seen == now {
+    /// Reloads the accounts if the files no longer match `loaded_files`, and returns whether it did.
+    fn reload_if_changed(
+        &self,
+        loaded_files: &mut Vec<(PathBuf, FileFingerprint)>,
+    ) -> Result<bool, PlainAclError> {
+        // A successful listing is never empty, so the empty list can stand for a failed one. The
+        // failure is then reported only once, like an invalid file.
+        let listing = fingerprint_files(&self.directory);
+        let current_files = listing.as_ref().cloned().unwrap_or_default();
+        if *loaded_files == current_files {
             return Ok(false);
         }
-        let loaded = listed.and_then(|files| load(&files));
-        // Files that could not be opened for lack of descriptors are read again next time.
+
+        let loaded = listing.and_then(|files| load(&files));
+
+        // Files that could not be opened for lack of file descriptors are retried next time.
         let is_shortage = loaded.as_ref().is_err_and(|error| {
-            matches!(&error.reason, PlainAclErrorKind::Read(cause) if descriptors::is_shortage(cause))
-        });
-        *seen = if is_shortage { Vec::new() } else { now };
+    matches!(&error.reason, PlainAclErrorKind::Read(cause) if descriptors::is_shortage(cause))
+});
+        *loaded_files = if is_shortage {
+            Vec::new()
+        } else {
+            current_files
+        };
+
         self.has_reload_failed
             .store(loaded.is_err(), Ordering::Relaxed);
         self.accounts.store(Arc::new(loaded?));
@@ -573,57 +619,65 @@ impl PlainAclManager {
             .collect()
     }
 
-    /// Changes a file. Comments in it are lost, as with upstream. Blocks.
+    /// Applies `edit` to the file that it concerns. Comments in the file are lost, as in upstream.
+    /// Blocks on file I/O.
     pub fn edit(&self, edit: PlainAclEdit, now_ms: i64) -> Result<(), PlainAclEditError> {
-        let mut seen = self.loaded_files.lock();
-        // Nobody else's change may get lost.
-        self.take(&mut seen)?;
-        let main = self.directory.join(ACL_FILE);
-        let path = {
-            let accounts = self.accounts.load();
-            let of = |key: &str| {
-                accounts
-                    .by_access_key
-                    .get(key)
-                    .map(|account| account.source_file.clone())
-            };
-            match &edit {
-                PlainAclEdit::Account(config) => of(&config.access_key).unwrap_or(main),
-                PlainAclEdit::Delete(key) => of(key).ok_or(PlainAclEditError::UnknownAccount)?,
-                PlainAclEdit::White(_, None) => main,
-                PlainAclEdit::White(_, Some(path)) => {
-                    let known = accounts
-                        .file_versions
-                        .iter()
-                        .any(|(known, _)| known == path);
-                    known
-                        .then(|| path.clone())
-                        .ok_or(PlainAclEditError::UnknownFile)?
+        // Reload first, so that changes made to the files by others are not lost.
+        let mut loaded_files = self.loaded_files.lock();
+        self.reload_if_changed(&mut loaded_files)?;
+
+        let path = self.file_to_edit(&edit)?;
+        let old_text = match std::fs::read_to_string(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            result => result?,
+        };
+        let new_text = apply_edit(&path, &old_text, edit, now_ms)?;
+
+        // Validate the new text before it replaces the old one.
+        PlainAclAccountTable::default()
+            .add(&path, &new_text)
+            .map_err(|error| PlainAclEditError::InvalidEdit(error.reason))?;
+
+        config_file::write(&path, &new_text)?;
+        self.reload_if_changed(&mut loaded_files)?;
+        Ok(())
+    }
+
+    /// Returns the path of the file that `edit` applies to.
+    fn file_to_edit(&self, edit: &PlainAclEdit) -> Result<PathBuf, PlainAclEditError> {
+        let main_file = self.directory.join(ACL_FILE);
+        let accounts = self.accounts.load();
+        let file_of = |access_key: &str| {
+            accounts
+                .by_access_key
+                .get(access_key)
+                .map(|account| account.source_file.clone())
+        };
+
+        match edit {
+            PlainAclEdit::Account(config) => Ok(file_of(&config.access_key).unwrap_or(main_file)),
+            PlainAclEdit::Delete(key) => file_of(key).ok_or(PlainAclEditError::UnknownAccount),
+            PlainAclEdit::White(_, None) => Ok(main_file),
+            PlainAclEdit::White(_, Some(path)) => {
+                if accounts.file_versions.iter().any(|(file, _)| file == path) {
+                    Ok(path.clone())
+                } else {
+                    Err(PlainAclEditError::UnknownFile)
                 }
             }
-        };
-        let text = match std::fs::read_to_string(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            read => read?,
-        };
-        let text = edited(&path, &text, edit, now_ms)?;
-        // The new text is tried before it takes the place of the old one.
-        let check = PlainAclAccountTable::default().add(&path, &text);
-        check.map_err(|error| PlainAclEditError::InvalidEdit(error.reason))?;
-        config_file::write(&path, &text)?;
-        self.take(&mut seen)?;
-        Ok(())
+        }
     }
 }
 
-/// The text of a file after a change.
-fn edited(
+/// Returns the text of an accounts file with `edit` applied and the data version incremented.
+fn apply_edit(
     path: &Path,
     text: &str,
     edit: PlainAclEdit,
     now_ms: i64,
 ) -> Result<String, PlainAclEditError> {
     let mut file: PlainAclFile<PlainAccessConfig> = parse(path, text)?;
+
     let accounts = file.accounts.get_or_insert_default();
     match edit {
         PlainAclEdit::Account(new) => {
@@ -635,35 +689,41 @@ fn edited(
         PlainAclEdit::Delete(key) => accounts.retain(|account| account.access_key != key),
         PlainAclEdit::White(addresses, _) => file.global_white_remote_addresses = Some(addresses),
     }
-    let before = file.data_version.and_then(|all| all.first().copied());
+
+    let old_version = file
+        .data_version
+        .and_then(|versions| versions.first().copied());
     file.data_version = Some(vec![AclFileVersion {
-        counter: before.unwrap_or_default().counter + 1,
+        counter: old_version.unwrap_or_default().counter + 1,
         timestamp: now_ms,
     }]);
     Ok(serde_saphyr::to_string(&file)?)
 }
 
-/// Changes the fields that the request has.
+/// Overwrites the fields of `old` that are set in `new`.
 fn merge(old: &mut PlainAccessConfig, new: PlainAccessConfig) {
-    fn take<T>(old: &mut Option<T>, new: Option<T>) {
+    fn overwrite<T>(old: &mut Option<T>, new: Option<T>) {
         if new.is_some() {
             *old = new;
         }
     }
-    take(&mut old.secret_key, new.secret_key);
-    take(&mut old.white_remote_address, new.white_remote_address);
-    take(&mut old.admin, new.admin);
-    take(&mut old.default_topic_perm, new.default_topic_perm);
-    take(&mut old.default_group_perm, new.default_group_perm);
-    take(&mut old.topic_perms, new.topic_perms);
-    take(&mut old.group_perms, new.group_perms);
+
+    overwrite(&mut old.secret_key, new.secret_key);
+    overwrite(&mut old.white_remote_address, new.white_remote_address);
+    overwrite(&mut old.admin, new.admin);
+    overwrite(&mut old.default_topic_perm, new.default_topic_perm);
+    overwrite(&mut old.default_group_perm, new.default_group_perm);
+    overwrite(&mut old.topic_perms, new.topic_perms);
+    overwrite(&mut old.group_perms, new.group_perms);
 }
 
-fn stamps(directory: &Path) -> Result<Vec<(PathBuf, FileFingerprint)>, PlainAclError> {
+/// Lists the accounts files, each with its current fingerprint.
+fn fingerprint_files(directory: &Path) -> Result<Vec<(PathBuf, FileFingerprint)>, PlainAclError> {
     let stamp = |path: PathBuf| (path.clone(), FileFingerprint::of(&path));
-    Ok(files(directory)?.into_iter().map(stamp).collect())
+    Ok(list_files(directory)?.into_iter().map(stamp).collect())
 }
 
+/// Reads `files` into a new table.
 fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAclAccountTable, PlainAclError> {
     static GENERATION: AtomicU64 = AtomicU64::new(1);
     let mut accounts = PlainAclAccountTable {
@@ -678,7 +738,7 @@ fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAclAccountTable, Pl
     Ok(accounts)
 }
 
-/// Returns `None` for a missing file: the main file need not exist.
+/// Reads a file. Returns `None` if it is missing, because the main file is optional.
 fn read_file(path: &Path) -> Result<Option<String>, PlainAclError> {
     match std::fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -697,7 +757,7 @@ mod tests {
 
     use super::*;
 
-    /// The file of upstream's distribution.
+    /// The `plain_acl.yml` that ships with upstream.
     const ORIGINAL: &str = "# comment\nglobalWhiteRemoteAddresses:\n  - 10.10.103.*\n  - 192.168.0.*\n\naccounts:\n  - accessKey: RocketMQ\n    secretKey: 12345678\n    whiteRemoteAddress:\n    admin: false\n    defaultTopicPerm: DENY\n    defaultGroupPerm: SUB\n    topicPerms:\n      - topicA=DENY\n      - topicB=PUB|SUB\n      - topicC=SUB\n    groupPerms:\n      # the group should convert to retry topic\n      - groupA=DENY\n      - groupB=PUB|SUB\n      - groupC=SUB\n\n  - accessKey: rocketmq2\n    secretKey: 12345678\n    whiteRemoteAddress: 192.168.1.*\n    # if it is admin, it could access all resources\n    admin: true\n";
 
     fn ask(
@@ -733,7 +793,7 @@ mod tests {
         decided.map_or_else(|denied| denied.to_string(), |()| "yes".to_owned())
     }
 
-    /// A user's name with `!` sends a request for administrators.
+    /// Whether the test request is an admin request, which a `!` in the user name marks.
     fn wanted_admin(user: &str) -> bool {
         user.ends_with('!')
     }
@@ -927,7 +987,7 @@ mod tests {
         fs::write(below.join("a.yml"), ORIGINAL).unwrap();
         let acl = PlainAclManager::open(directory.path()).unwrap();
 
-        // Unlike missing permissions, a link to itself also stops root.
+        // A symlink loop makes the listing fail even for root, unlike missing permissions.
         fs::remove_dir_all(&below).unwrap();
         std::os::unix::fs::symlink(&below, &below).unwrap();
         assert!(PlainAclManager::open(directory.path()).is_err());

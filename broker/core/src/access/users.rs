@@ -1,10 +1,10 @@
-//! Users and their permissions as in 5.3 (upstream's module `auth`): what a user may do, as
-//! functions over data.
+//! The users and permissions of RocketMQ 5.3 (upstream's `auth` module): their data model, and the
+//! access decisions made from it.
 //!
-//! Of several entries that match a request, the most specific one decides: an exact name before a
-//! prefix, a longer prefix before a shorter one, `Topic:*` before `*`. Of two for the same
-//! resource, the one that denies decides. This is upstream's documented order; 5.3.3 sorts some
-//! entries wrongly.
+//! If several entries match a request, the most specific one wins: an exact name before a prefix, a
+//! longer prefix before a shorter one, and `Topic:*` before `*`. For the same resource, a deny
+//! entry wins over an allow entry. This is upstream's documented order; 5.3.3 sorts some entries
+//! incorrectly.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -24,15 +24,15 @@ use super::{
 };
 use crate::quota::{QuotaLimiter, QuotaScope};
 
-/// Longest name and longest password.
+/// The maximum length of a user name or password.
 const MAX_TEXT_BYTES: usize = 255;
-/// Limit of all permissions of one user as JSON. A row of the table must fit into a log entry of a
-/// dledger group.
+/// The maximum JSON size of one user's permissions. A row of the user table must fit into one
+/// dledger log entry.
 const MAX_PERMISSIONS_BYTES: usize = 256 * 1024;
 
-/// Begins the subject of permissions.
+/// The prefix of an ACL subject, as in `User:billing`.
 const SUBJECT: &str = "User:";
-/// The type of policies whose entries count only if no custom entry matches.
+/// The policy type whose entries apply only if no custom entry matches.
 const DEFAULT: &str = "Default";
 const CUSTOM: &str = "Custom";
 
@@ -68,13 +68,14 @@ pub enum AclUserStatus {
     Disable,
 }
 
-/// A user with all permissions: one row of the table.
+/// A user and its permissions: one row of the user table.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AclUser {
     /// The name, which is the access key of signatures.
     pub username: String,
-    /// The secret of signatures. Empty if a restore could not decrypt it: no signature is valid then.
+    /// The secret that signs requests. It is empty if a restore could not decrypt it, in which case
+    /// no signature is valid.
     pub password: String,
     /// Whether permissions apply.
     #[serde(default)]
@@ -82,10 +83,10 @@ pub struct AclUser {
     /// Whether the user can sign in.
     #[serde(default)]
     pub user_status: AclUserStatus,
-    /// The permissions. All texts were checked, and have upstream's letter case.
+    /// The user's permissions, validated and normalized to upstream's letter case.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<PolicyInfo>,
-    /// The limits on each broker.
+    /// The user's rate limits, which apply separately on each broker.
     #[serde(default, skip_serializing_if = "Quota::is_empty")]
     pub quota: Quota,
 }
@@ -96,7 +97,7 @@ impl std::fmt::Debug for AclUser {
     }
 }
 
-/// Why a user or one of its permissions is invalid. The text never has a password.
+/// Why a user or one of its permissions is invalid. The message never contains a password.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AclUserValidationError {
     #[error("{0}: expected User:name as the subject")]
@@ -133,17 +134,20 @@ pub enum AclUserValidationError {
     InvalidSourceIp(String),
 }
 
-/// The name in a subject such as `User:billing`.
+/// Extracts the user name from a subject such as `User:billing`.
 pub fn name_of(subject: &str) -> Result<&str, AclUserValidationError> {
-    let name = subject.split_once(':');
-    let name = name.filter(|(kind, _)| kind.eq_ignore_ascii_case("User"));
-    match name.map(|(_, name)| name.trim()) {
+    let name = subject
+        .split_once(':')
+        .filter(|(kind, _)| kind.eq_ignore_ascii_case("User"))
+        .map(|(_, name)| name.trim());
+    match name {
         None | Some("") => Err(AclUserValidationError::InvalidSubject(subject.to_owned())),
         Some(name) => Ok(name),
     }
 }
 
-fn named<T: Copy>(text: &str, names: &[(&'static str, T)]) -> Option<(&'static str, T)> {
+/// Looks up `text` in `names`, ignoring case and surrounding whitespace.
+fn find_by_name<T: Copy>(text: &str, names: &[(&'static str, T)]) -> Option<(&'static str, T)> {
     names
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(text.trim()))
@@ -151,7 +155,7 @@ fn named<T: Copy>(text: &str, names: &[(&'static str, T)]) -> Option<(&'static s
 }
 
 impl AclUser {
-    /// A super user.
+    /// Creates a super user.
     pub fn administrator(username: &str, password: &str) -> Self {
         Self {
             username: username.to_owned(),
@@ -163,13 +167,13 @@ impl AclUser {
         }
     }
 
-    /// Creates a user. Without a type it is a normal one.
+    /// Creates a user from a request. The user type defaults to normal.
     pub fn create(info: &UserInfo) -> Result<Self, AclUserValidationError> {
-        let new = Self {
+        let defaults = Self {
             user_type: AclUserType::Normal,
             ..Self::administrator(info.username.trim(), "")
         };
-        let new = new.updated(info)?;
+        let new = defaults.updated(info)?;
         match (new.username.as_str(), new.password.as_str()) {
             ("", _) => Err(AclUserValidationError::MissingName),
             (_, "") => Err(AclUserValidationError::MissingPassword),
@@ -177,30 +181,34 @@ impl AclUser {
         }
     }
 
-    /// The user with the given fields changed.
+    /// Returns a copy of the user with the fields that are set in `info` changed.
     pub fn updated(&self, info: &UserInfo) -> Result<Self, AclUserValidationError> {
         let mut new = self.clone();
-        let given = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
-        if let Some(password) = given(&info.password) {
+        let non_blank = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
+
+        if let Some(password) = non_blank(&info.password) {
             new.password = password;
         }
         new.quota = info.quota.unwrap_or(new.quota);
-        if let Some(text) = given(&info.user_type) {
+
+        if let Some(text) = non_blank(&info.user_type) {
             let types = [
                 ("Super", AclUserType::Super),
                 ("Normal", AclUserType::Normal),
             ];
-            let found = named(&text, &types);
-            (_, new.user_type) = found.ok_or(AclUserValidationError::InvalidUserType(text))?;
+            (_, new.user_type) =
+                find_by_name(&text, &types).ok_or(AclUserValidationError::InvalidUserType(text))?;
         }
-        if let Some(text) = given(&info.user_status) {
+
+        if let Some(text) = non_blank(&info.user_status) {
             let states = [
                 ("enable", AclUserStatus::Enable),
                 ("disable", AclUserStatus::Disable),
             ];
-            let found = named(&text, &states);
-            (_, new.user_status) = found.ok_or(AclUserValidationError::InvalidUserStatus(text))?;
+            (_, new.user_status) = find_by_name(&text, &states)
+                .ok_or(AclUserValidationError::InvalidUserStatus(text))?;
         }
+
         if new.username.len().max(new.password.len()) > MAX_TEXT_BYTES {
             Err(AclUserValidationError::CredentialsTooLong)
         } else {
@@ -208,46 +216,53 @@ impl AclUser {
         }
     }
 
-    /// The user with these permissions. An entry replaces that of the same type for the same
-    /// resource.
+    /// Returns a copy of the user with `policies` added. A new entry replaces an existing one that
+    /// has the same policy type and resource.
     pub fn granted(&self, policies: &[PolicyInfo]) -> Result<Self, AclUserValidationError> {
         let mut new = self.clone();
-        let mut given = 0;
+        let mut has_entries = false;
         for policy in policies {
             let kind = policy_type(policy.policy_type.as_deref())?;
             for entry in &policy.entries {
-                let (entry, _) = read(entry)?;
-                given += 1;
-                let at = new
-                    .policies
-                    .iter()
-                    .position(|p| p.policy_type.as_deref() == Some(kind));
-                let at = at.unwrap_or_else(|| {
-                    new.policies.push(PolicyInfo {
-                        policy_type: Some(kind.to_owned()),
-                        entries: Vec::new(),
-                    });
-                    new.policies.len() - 1
-                });
-                let entries = &mut new.policies[at].entries;
-                match entries.iter_mut().find(|e| e.resource == entry.resource) {
-                    Some(old) => *old = entry,
-                    None => entries.push(entry),
-                }
+                let (normalized, _) = parse_entry(entry)?;
+                new.upsert_entry(kind, normalized);
+                has_entries = true;
             }
         }
+        if !has_entries {
+            return Err(AclUserValidationError::MissingPermissions);
+        }
+
         let bytes = json::to_string(&new.policies).len();
-        match given {
-            0 => Err(AclUserValidationError::MissingPermissions),
-            _ if bytes > MAX_PERMISSIONS_BYTES => {
-                Err(AclUserValidationError::TooManyPermissions { bytes })
-            }
-            _ => Ok(new),
+        if bytes > MAX_PERMISSIONS_BYTES {
+            return Err(AclUserValidationError::TooManyPermissions { bytes });
+        }
+        Ok(new)
+    }
+
+    /// Adds `entry` to the policy of type `kind`, replacing any entry for the same resource.
+    fn upsert_entry(&mut self, kind: &str, entry: PolicyEntryInfo) {
+        let existing_index = self
+            .policies
+            .iter()
+            .position(|policy| policy.policy_type.as_deref() == Some(kind));
+        let index = existing_index.unwrap_or_else(|| {
+            self.policies.push(PolicyInfo {
+                policy_type: Some(kind.to_owned()),
+                entries: Vec::new(),
+            });
+            self.policies.len() - 1
+        });
+
+        let entries = &mut self.policies[index].entries;
+        match entries.iter_mut().find(|e| e.resource == entry.resource) {
+            Some(old) => *old = entry,
+            None => entries.push(entry),
         }
     }
 
-    /// The user without the entry of this type (default: custom) for this resource, or without any
-    /// permission.
+    /// Returns a copy of the user without the entry for `resource` in the policy of type `kind`
+    /// (custom by default). If `resource` is `None`, all permissions are removed.
     pub fn revoked(
         &self,
         kind: Option<&str>,
@@ -259,6 +274,7 @@ impl AclUser {
             Some(resource) => {
                 let kind = policy_type(kind)?;
                 let resource = AclResourcePattern::read(resource)?.text();
+
                 for policy in &mut new.policies {
                     if policy.policy_type.as_deref() == Some(kind) {
                         policy.entries.retain(|entry| entry.resource != resource);
@@ -270,7 +286,7 @@ impl AclUser {
         Ok(new)
     }
 
-    /// The user for a response; the password only if the asking user may see it.
+    /// Describes the user for a response. The password is included only if `with_password` is set.
     pub fn info(&self, with_password: bool) -> UserInfo {
         let (user_type, user_status) = match (self.user_type, self.user_status) {
             (AclUserType::Super, AclUserStatus::Enable) => ("Super", "enable"),
@@ -287,7 +303,8 @@ impl AclUser {
         }
     }
 
-    /// The permissions for resources with this text in their name; `None` if there are none.
+    /// Returns the permissions whose resource name contains `resource`, or `None` if there are
+    /// none.
     pub fn acl(&self, resource: &str) -> Option<AclInfo> {
         let mut policies = self.policies.clone();
         for policy in &mut policies {
@@ -296,73 +313,36 @@ impl AclUser {
                 .retain(|entry| entry.resource.contains(resource));
         }
         policies.retain(|policy| !policy.entries.is_empty());
+
         (!policies.is_empty()).then(|| AclInfo {
             policies,
             subject: Some(format!("{SUBJECT}{}", self.username)),
         })
     }
 
-    /// An account of `plain_acl.yml` as a user (upstream `AuthMigrator`). Addresses that need no
-    /// signature are lost.
+    /// Converts a `plain_acl.yml` account to a user (upstream `AuthMigrator`). The account's
+    /// address whitelist is dropped.
     pub fn migrated(account: &PlainAccessConfig) -> Result<Self, AclUserValidationError> {
         let password = account.secret_key.as_deref().unwrap_or_default();
         let mut user = Self::administrator(&account.access_key, password);
         if account.admin != Some(true) {
             user.user_type = AclUserType::Normal;
         }
-        let entry = |kind: &str, name: &str, permission: &str| {
-            let name = name.trim();
-            let name = name.strip_prefix(RETRY).unwrap_or(name);
-            let actions: Vec<String> = permission
-                .split('|')
-                .filter_map(|word| match word.trim() {
-                    "PUB" => Some(vec!["Pub"]),
-                    "SUB" => Some(vec!["Sub"]),
-                    "ANY" => Some(vec!["Pub", "Sub"]),
-                    _ => None,
-                })
-                .flatten()
-                .map(str::to_owned)
-                .collect();
-            let denies = actions.is_empty();
-            PolicyEntryInfo {
-                actions: if denies {
-                    vec!["All".to_owned()]
-                } else {
-                    actions
-                },
-                decision: if denies { "Deny" } else { "Allow" }.to_owned(),
-                resource: format!("{kind}:{name}"),
-                source_ips: Vec::new(),
-            }
-        };
-        let listed = |kind: &'static str, list: &Option<Vec<String>>| {
-            list.clone()
-                .unwrap_or_default()
-                .into_iter()
-                .filter_map(move |text| {
-                    let (name, permission) = text.split_once('=')?;
-                    Some(entry(kind, name, permission))
-                })
-                .collect::<Vec<_>>()
-        };
-        let by_default = |kind: &str, permission: &Option<String>| {
-            let permission = permission.as_deref().filter(|text| !text.trim().is_empty());
-            permission.map(|permission| entry(kind, "*", permission))
-        };
-        let custom = [
-            listed("Topic", &account.topic_perms),
-            listed("Group", &account.group_perms),
-        ];
-        let default = [
-            by_default("Topic", &account.default_topic_perm),
-            by_default("Group", &account.default_group_perm),
-        ];
-        let policies = [
-            (CUSTOM, custom.concat()),
-            (DEFAULT, default.into_iter().flatten().collect()),
-        ];
-        let policies: Vec<PolicyInfo> = policies
+
+        let custom_entries = [
+            migrate_listed_permissions("Topic", account.topic_perms.as_deref()),
+            migrate_listed_permissions("Group", account.group_perms.as_deref()),
+        ]
+        .concat();
+        let default_entries: Vec<PolicyEntryInfo> = [
+            migrate_default_permission("Topic", account.default_topic_perm.as_deref()),
+            migrate_default_permission("Group", account.default_group_perm.as_deref()),
+        ]
+        .into_iter()
+        .flatten()
+        .collect();
+
+        let policies: Vec<PolicyInfo> = [(CUSTOM, custom_entries), (DEFAULT, default_entries)]
             .into_iter()
             .filter(|(_, entries)| !entries.is_empty())
             .map(|(kind, entries)| PolicyInfo {
@@ -378,31 +358,76 @@ impl AclUser {
     }
 }
 
-/// Groups have the names of their retry topics in some files.
-const RETRY: &str = protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+/// Converts the `name=permission` items of a `plain_acl.yml` account to policy entries.
+fn migrate_listed_permissions(kind: &str, items: Option<&[String]>) -> Vec<PolicyEntryInfo> {
+    items
+        .unwrap_or_default()
+        .iter()
+        .filter_map(|item| item.split_once('='))
+        .map(|(name, permission)| migrate_permission(kind, name, permission))
+        .collect()
+}
 
-fn policy_type(text: Option<&str>) -> Result<&'static str, AclUserValidationError> {
-    match text.map(str::trim).filter(|text| !text.is_empty()) {
-        None => Ok(CUSTOM),
-        Some(text) => {
-            let found = named(text, &[(CUSTOM, ()), (DEFAULT, ())]);
-            found
-                .ok_or_else(|| AclUserValidationError::InvalidPolicyType(text.to_owned()))
-                .map(|(name, ())| name)
-        }
+/// Converts a default permission of a `plain_acl.yml` account, if it is set, to a wildcard entry.
+fn migrate_default_permission(kind: &str, permission: Option<&str>) -> Option<PolicyEntryInfo> {
+    permission
+        .filter(|text| !text.trim().is_empty())
+        .map(|text| migrate_permission(kind, "*", text))
+}
+
+/// Converts a `plain_acl.yml` permission such as `PUB|SUB` to a policy entry for `kind:name`. A
+/// permission that allows nothing becomes an entry that denies all actions.
+fn migrate_permission(kind: &str, name: &str, permission: &str) -> PolicyEntryInfo {
+    let allowed_actions: Vec<String> = permission
+        .split('|')
+        .filter_map(|word| match word.trim() {
+            "PUB" => Some(vec!["Pub"]),
+            "SUB" => Some(vec!["Sub"]),
+            "ANY" => Some(vec!["Pub", "Sub"]),
+            _ => None,
+        })
+        .flatten()
+        .map(str::to_owned)
+        .collect();
+    let (decision, actions) = if allowed_actions.is_empty() {
+        ("Deny", vec!["All".to_owned()])
+    } else {
+        ("Allow", allowed_actions)
+    };
+
+    let name = name.trim();
+    let name = name.strip_prefix(RETRY).unwrap_or(name);
+    PolicyEntryInfo {
+        actions,
+        decision: decision.to_owned(),
+        resource: format!("{kind}:{name}"),
+        source_ips: Vec::new(),
     }
 }
 
-/// The resources of a permission.
+/// The prefix of retry topics. Some files list a group under the name of its retry topic.
+const RETRY: &str = protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+
+/// Normalizes a policy type to upstream's letter case. A missing or blank type is [`CUSTOM`].
+fn policy_type(text: Option<&str>) -> Result<&'static str, AclUserValidationError> {
+    match text.map(str::trim).filter(|text| !text.is_empty()) {
+        None => Ok(CUSTOM),
+        Some(text) => find_by_name(text, &[(CUSTOM, ()), (DEFAULT, ())])
+            .ok_or_else(|| AclUserValidationError::InvalidPolicyType(text.to_owned()))
+            .map(|(name, ())| name),
+    }
+}
+
+/// The resources that a permission applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum AclResourcePattern {
     Exact(AclResourceType, Box<str>),
     Prefix(AclResourceType, Box<str>),
-    /// All of this kind.
+    /// All resources of one kind.
     Every(AclResourceType),
     /// Resources of every kind.
     All,
-    /// It never matches: a namespace is a part of the names of topics and groups.
+    /// A namespace. It never matches, because a namespace is just a part of topic and group names.
     Namespace(Box<str>),
 }
 
@@ -412,23 +437,25 @@ impl AclResourcePattern {
         if text == "*" {
             return Ok(Self::All);
         }
-        let expected = || AclUserValidationError::InvalidResource(text.to_owned());
-        let (kind, name) = text.split_once(':').ok_or_else(expected)?;
+
+        let invalid = || AclUserValidationError::InvalidResource(text.to_owned());
+        let (kind_text, name) = text.split_once(':').ok_or_else(invalid)?;
         let kinds = [
             ("Topic", Some(AclResourceType::Topic)),
             ("Group", Some(AclResourceType::Group)),
             ("Cluster", Some(AclResourceType::Cluster)),
             ("Namespace", None),
         ];
-        let (_, kind) = named(kind, &kinds).ok_or_else(expected)?;
+        let (_, kind) = find_by_name(kind_text, &kinds).ok_or_else(invalid)?;
         let Some(kind) = kind else {
             return Ok(Self::Namespace(name.into()));
         };
+
         match name.split_once('*') {
             Some(("", "")) => Ok(Self::Every(kind)),
             Some((prefix, "")) => Ok(Self::Prefix(kind, prefix.into())),
             None if !name.is_empty() => Ok(Self::Exact(kind, name.into())),
-            _ => Err(expected()),
+            _ => Err(invalid()),
         }
     }
 
@@ -454,7 +481,8 @@ impl AclResourcePattern {
         }
     }
 
-    /// The lowest one decides.
+    /// The precedence of the pattern. Of the patterns that match, the one with the lowest rank
+    /// wins.
     fn rank(&self) -> (u8, Reverse<usize>) {
         match self {
             Self::Exact(..) | Self::Namespace(_) => (0, Reverse(0)),
@@ -473,7 +501,7 @@ fn kind_name(kind: AclResourceType) -> &'static str {
     }
 }
 
-/// A permission, ready for decisions.
+/// A policy entry, parsed for access decisions.
 #[derive(Debug)]
 struct AclPolicyRule {
     resource: AclResourcePattern,
@@ -482,27 +510,32 @@ struct AclPolicyRule {
     is_allow_rule: bool,
 }
 
-/// Checks a permission. Returns it with upstream's letter case, and ready for decisions.
-fn read(
+/// Validates a policy entry. Returns the entry normalized to upstream's letter case, and the rule
+/// parsed from it.
+fn parse_entry(
     entry: &PolicyEntryInfo,
 ) -> Result<(PolicyEntryInfo, AclPolicyRule), AclUserValidationError> {
     let resource = AclResourcePattern::read(&entry.resource)?;
+
     let mut actions = AclActionSet::NONE;
-    let mut names = Vec::new();
+    let mut action_names = Vec::new();
     for text in &entry.actions {
-        let (name, action) = named(text, &ACTIONS)
+        let (name, action) = find_by_name(text, &ACTIONS)
             .ok_or_else(|| AclUserValidationError::InvalidAction(text.clone()))?;
         actions = actions.or(action);
-        names.push(name.to_owned());
+        action_names.push(name.to_owned());
     }
     if actions.is_empty() {
         return Err(AclUserValidationError::MissingAction(
             entry.resource.clone(),
         ));
     }
-    let (decision, allows) = named(&entry.decision, &[("Allow", true), ("Deny", false)])
-        .ok_or_else(|| AclUserValidationError::InvalidDecision(entry.decision.clone()))?;
-    let source = |text: &String| {
+
+    let (decision, is_allow) =
+        find_by_name(&entry.decision, &[("Allow", true), ("Deny", false)])
+            .ok_or_else(|| AclUserValidationError::InvalidDecision(entry.decision.clone()))?;
+
+    let parse_source = |text: &String| {
         let text = text.trim();
         text.parse::<IpAddr>()
             .map(IpNet::from)
@@ -512,10 +545,11 @@ fn read(
     let source_ips = entry
         .source_ips
         .iter()
-        .map(source)
+        .map(parse_source)
         .collect::<Result<_, _>>()?;
-    let checked = PolicyEntryInfo {
-        actions: names,
+
+    let normalized = PolicyEntryInfo {
+        actions: action_names,
         decision: decision.to_owned(),
         resource: resource.text(),
         source_ips: entry.source_ips.clone(),
@@ -524,52 +558,56 @@ fn read(
         resource,
         actions,
         source_ips,
-        is_allow_rule: allows,
+        is_allow_rule: is_allow,
     };
-    Ok((checked, rule))
+    Ok((normalized, rule))
 }
 
-/// A user, ready for decisions.
+/// A user whose permissions are parsed and sorted for access decisions.
 #[derive(Debug)]
 pub struct CompiledAclUser {
-    /// The row of the table.
+    /// The user's row in the user table.
     pub user: AclUser,
-    /// Enforces the quota of the row, if it has one.
+    /// Enforces the user's quota, if there is one.
     pub quota: Option<Arc<QuotaLimiter>>,
     secret: SigningKey,
-    /// The rules in the order in which they decide.
+    /// The rules of the custom policy, in order of precedence.
     custom_rules: Vec<AclPolicyRule>,
-    /// They decide if no custom rule matches.
+    /// The rules of the default policy, which apply only if no custom rule matches.
     default_rules: Vec<AclPolicyRule>,
 }
 
 impl CompiledAclUser {
-    /// Prepares a row of the table. It takes over what the previous one has used of its quota.
-    pub fn new(user: AclUser, before: Option<&Self>) -> Self {
-        let used = before.and_then(|before| before.quota.as_ref());
-        let rules = |kind: &str| {
-            let policies = user.policies.iter();
-            let entries = policies
+    /// Compiles a row of the user table. Quota usage carries over from `previous`, the previous
+    /// version of the same user.
+    pub fn new(user: AclUser, previous: Option<&Self>) -> Self {
+        let previous_limiter = previous.and_then(|previous| previous.quota.as_ref());
+
+        let compile_rules = |kind: &str| {
+            let mut rules = user
+                .policies
+                .iter()
                 .filter(|policy| policy.policy_type.as_deref() == Some(kind))
-                .flat_map(|policy| &policy.entries);
-            let mut rules = entries
-                .map(|entry| read(entry).map(|(_, rule)| rule))
+                .flat_map(|policy| &policy.entries)
+                .map(|entry| parse_entry(entry).map(|(_, rule)| rule))
                 .collect::<Result<Vec<_>, _>>()?;
             rules.sort_by_key(|rule| (rule.resource.rank(), rule.is_allow_rule));
             Ok::<_, AclUserValidationError>(rules)
         };
-        let both = rules(CUSTOM).and_then(|custom| Ok((custom, rules(DEFAULT)?)));
-        let (custom_rules, default_rules) = both.unwrap_or_else(|reason| {
-            // The entry may be one that denies.
+        let compiled =
+            compile_rules(CUSTOM).and_then(|custom| Ok((custom, compile_rules(DEFAULT)?)));
+        let (custom_rules, default_rules) = compiled.unwrap_or_else(|reason| {
+            // The invalid entry may be a deny rule, so skipping only that entry would be unsafe.
             tracing::error!(
                 user = user.username,
                 "the user has no permission, because one cannot be read: {reason}"
             );
             Default::default()
         });
+
         Self {
             secret: SigningKey::new(&user.password),
-            quota: QuotaLimiter::new(QuotaScope::User, user.quota, used),
+            quota: QuotaLimiter::new(QuotaScope::User, user.quota, previous_limiter),
             custom_rules,
             default_rules,
             user,
@@ -596,45 +634,35 @@ impl CompiledAclUser {
         }
     }
 
-    /// Whether the user may do all of this from this address.
+    /// Checks that the user has all the `required` permissions when connecting from the address
+    /// `from`.
     pub fn authorize(
         &self,
         from: IpAddr,
-        wanted: &RequiredAclPermissions<'_>,
+        required: &RequiredAclPermissions<'_>,
     ) -> Result<(), AclAccessDenied> {
-        let missing = match wanted {
-            _ if self.is_super() => None,
-            RequiredAclPermissions {
-                needs_super_user: true,
-                ..
-            } => Some("only super users may send this request".to_owned()),
-            RequiredAclPermissions { resources, .. } => resources
-                .iter()
-                .find(|r| !self.allows(from, r))
-                .map(|resource| {
-                    let actions: Vec<&str> = ACTIONS[1..]
-                        .iter()
-                        .filter(|(_, action)| resource.actions.intersects(*action))
-                        .map(|(name, _)| *name)
-                        .collect();
-                    let kind = kind_name(resource.kind);
-                    format!(
-                        "{} on {kind}:{}",
-                        actions.join(" or "),
-                        quoted(&resource.name)
-                    )
-                }),
+        if self.is_super() {
+            return Ok(());
+        }
+
+        let forbidden = |missing: String| AclAccessDenied::Forbidden {
+            user: self.user.username.clone(),
+            missing,
         };
-        missing.map_or(Ok(()), |missing| {
-            Err(AclAccessDenied::Forbidden {
-                user: self.user.username.clone(),
-                missing,
-            })
-        })
+        if required.needs_super_user {
+            return Err(forbidden(
+                "only super users may send this request".to_owned(),
+            ));
+        }
+
+        match required.resources.iter().find(|r| !self.allows(from, r)) {
+            Some(resource) => Err(forbidden(describe_permission(resource))),
+            None => Ok(()),
+        }
     }
 
     fn allows(&self, from: IpAddr, resource: &RequestedAclResource<'_>) -> bool {
-        let decides = |rule: &&AclPolicyRule| {
+        let is_match = |rule: &&AclPolicyRule| {
             rule.actions.intersects(resource.actions)
                 && rule.resource.covers(resource)
                 && (rule.source_ips.is_empty()
@@ -642,17 +670,34 @@ impl CompiledAclUser {
         };
         self.custom_rules
             .iter()
-            .find(decides)
-            .or_else(|| self.default_rules.iter().find(decides))
+            .find(is_match)
+            .or_else(|| self.default_rules.iter().find(is_match))
             .is_some_and(|rule| rule.is_allow_rule)
     }
+}
+
+/// Names the permission that access to `resource` requires, for a denial message.
+fn describe_permission(resource: &RequestedAclResource<'_>) -> String {
+    // The first element of `ACTIONS` is `All`, which would match every action.
+    let actions: Vec<&str> = ACTIONS[1..]
+        .iter()
+        .filter(|(_, action)| resource.actions.intersects(*action))
+        .map(|(name, _)| *name)
+        .collect();
+    let kind = kind_name(resource.kind);
+    format!(
+        "{} on {kind}:{}",
+        actions.join(" or "),
+        quoted(&resource.name)
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Permissions as `Topic:a Pub,Sub Allow 10.0.0.0/8`; those behind `Default` are of that type.
+    /// Builds a user from permissions such as `Topic:a Pub,Sub Allow 10.0.0.0/8`. Those after
+    /// `Default` belong to the default policy.
     fn account(permissions: &[&str]) -> Result<CompiledAclUser, AclUserValidationError> {
         let info = UserInfo {
             password: Some("secret".to_owned()),

@@ -10,11 +10,12 @@ use store::Clock;
 
 use super::{ClientChannelInfo, ledger};
 
-/// A time in 2001. A lower `subVersion` is a counter.
+/// A timestamp in 2001. A `subVersion` below it is a counter, not a timestamp.
 const MIN_TIMESTAMP_MS: i64 = 1_000_000_000_000;
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
-/// The time in a `subVersion`. Go's client counts nanoseconds, the others milliseconds.
+/// Interprets a `subVersion` as a timestamp in milliseconds, or returns `None` if it is a counter.
+/// The Go client uses nanoseconds, the other clients milliseconds.
 fn timestamp_ms(sub_version: i64) -> Option<i64> {
     let candidates = [sub_version / NANOS_PER_MILLI, sub_version];
     candidates.into_iter().find(|ms| *ms >= MIN_TIMESTAMP_MS)
@@ -25,7 +26,8 @@ fn timestamp_ms(sub_version: i64) -> Option<i64> {
 #[derive(Debug)]
 pub struct ConsumerManager {
     groups: RwLock<HashMap<Box<str>, Arc<ConsumerGroup>>>,
-    /// For the subscriptions of all groups. They may outlive the connections that have sent them.
+    /// The memory budget for the subscriptions of all groups. It is separate from the
+    /// per-connection accounting, because a subscription may outlive the connection that sent it.
     subscription_memory: MemoryPool,
 }
 
@@ -52,17 +54,17 @@ struct ConsumerGroupState {
     members_by_connection_id: HashMap<u64, ConsumerGroupMember>,
     /// The number of members after the last heartbeat.
     member_count_at_last_heartbeat: usize,
-    /// Set under the write lock when the last member has left. Whoever still has this group must
-    /// look it up again.
+    /// Set under the write lock when the last member has left. A caller that still holds this group
+    /// must look it up again.
     is_removed: bool,
 }
 
 #[derive(Debug)]
 struct ConsumerGroupSubscription {
     data: Arc<SubscriptionData>,
-    /// The connection that sent it.
+    /// The connection that sent the subscription.
     sender_connection_id: u64,
-    /// When the group first named the topic, on the monotonic clock.
+    /// When the group first subscribed to the topic, on the monotonic clock.
     created_at: Duration,
     memory: MemoryReservation,
 }
@@ -70,7 +72,7 @@ struct ConsumerGroupSubscription {
 #[derive(Debug)]
 struct ConsumerGroupMember {
     info: ClientChannelInfo,
-    /// The version of its subscription for each topic, from its last heartbeat.
+    /// The member's subscription version for each topic, from its last heartbeat.
     sub_version_by_topic: BTreeMap<String, i64>,
     message_model: MessageModel,
 }
@@ -80,18 +82,25 @@ impl ConsumerGroupMember {
         let mut topics = self.sub_version_by_topic.keys();
         topics.all(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
     }
+
+    /// Whether the member may have stopped reading a topic since its `previous` heartbeat.
+    fn may_have_unsubscribed_since(&self, previous: &Self) -> bool {
+        let mut previous_topics = previous.sub_version_by_topic.keys();
+        previous.has_no_subscription()
+            || previous_topics.any(|topic| !self.sub_version_by_topic.contains_key(topic))
+    }
 }
 
 /// What a heartbeat has changed in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsumerRegistrationOutcome {
-    /// There is a new member, or another set of topics. The members must be notified, so that they
-    /// rebalance (40).
+    /// Whether the group has a new member or a different set of topics. If so, the members must be
+    /// told to rebalance (request code 40).
     pub needs_rebalance: bool,
     pub is_new_member: bool,
-    /// The group may have stopped reading a topic: it was offline, has lost a member, or this
-    /// member has given up a subscription or its assigned queues. Never true while a member names
-    /// no subscription, because that one may read any topic.
+    /// Whether the group may have stopped reading a topic: it was offline, it lost a member, or
+    /// this member dropped a subscription or its assigned queues. Always false while some member
+    /// has no subscription, because such a member may read any topic.
     pub may_have_unsubscribed_topic: bool,
     /// False if the table had no room for one of the subscriptions.
     pub has_stored_all_subscriptions: bool,
@@ -102,12 +111,13 @@ impl ConsumerManager {
         self.groups.read().get(group).cloned()
     }
 
-    /// Adds or updates a member from one group of a heartbeat.
+    /// Adds or updates a group member from one `ConsumerData` of a heartbeat.
     pub fn register(
         &self,
         data: &ConsumerData,
         info: ClientChannelInfo,
     ) -> ConsumerRegistrationOutcome {
+        // Retry if the group is removed between the lookup and the registration.
         loop {
             let group = match self.group(&data.group_name) {
                 Some(group) => group,
@@ -124,46 +134,51 @@ impl ConsumerManager {
         }
     }
 
-    /// Removes a member. Returns whether it was one.
+    /// Removes a connection from a group. Returns whether it was a member.
     pub fn unregister(&self, group: &str, connection: u64) -> bool {
         let Some(entry) = self.group(group) else {
             return false;
         };
-        let removed = entry
+        let was_member = entry
             .state
             .write()
             .members_by_connection_id
             .remove(&connection)
             .is_some();
         self.drop_if_empty(group);
-        removed
+        was_member
     }
 
     /// Removes a connection from all groups. Returns the groups whose other members must be
     /// notified.
     pub fn connection_closed(&self, connection: u64) -> Vec<String> {
-        let all: Vec<(Box<str>, Arc<ConsumerGroup>)> = self
+        let groups: Vec<(Box<str>, Arc<ConsumerGroup>)> = self
             .groups
             .read()
             .iter()
             .map(|(name, group)| (name.clone(), Arc::clone(group)))
             .collect();
-        let mut left = Vec::new();
-        for (name, group) in all {
-            if group.contains_connection(connection)
-                && group
-                    .state
-                    .write()
-                    .members_by_connection_id
-                    .remove(&connection)
-                    .is_some()
-            {
+
+        let mut affected_groups = Vec::new();
+        for (name, group) in groups {
+            // Check under the read lock first, because the connection is in few of the groups.
+            if !group.contains_connection(connection) {
+                continue;
+            }
+
+            let was_member = group
+                .state
+                .write()
+                .members_by_connection_id
+                .remove(&connection)
+                .is_some();
+            if was_member {
                 tracing::info!(group = %name, connection, "a consumer left");
                 self.drop_if_empty(&name);
-                left.push(name.into());
+                affected_groups.push(name.into());
             }
         }
-        left
+        affected_groups
     }
 
     /// Removes members whose last heartbeat was before `oldest`. Returns the groups to notify and
@@ -171,11 +186,12 @@ impl ConsumerManager {
     pub fn expire(&self, oldest: Duration) -> (Vec<String>, Vec<u64>) {
         let mut groups = Vec::new();
         let mut connections = BTreeSet::new();
+
         for (name, group) in self.all() {
             let mut state = group.state.write();
-            let before = state.members_by_connection_id.len();
-            state.members_by_connection_id.retain(|connection, info| {
-                let info = &info.info;
+            let old_member_count = state.members_by_connection_id.len();
+            state.members_by_connection_id.retain(|connection, member| {
+let info = &member.info;
                 let keep = !info.is_expired(oldest);
                 if !keep {
                     tracing::warn!(group = name, client = %info.client_id, peer = %info.peer, "removed a consumer that sends no heartbeats");
@@ -183,13 +199,15 @@ impl ConsumerManager {
                 }
                 keep
             });
-            let changed = state.members_by_connection_id.len() != before;
+            let has_lost_member = state.members_by_connection_id.len() != old_member_count;
             drop(state);
-            if changed {
+
+            if has_lost_member {
                 self.drop_if_empty(&name);
                 groups.push(name);
             }
         }
+
         (groups, connections.into_iter().collect())
     }
 
@@ -202,19 +220,23 @@ impl ConsumerManager {
             .collect()
     }
 
-    /// The groups that this connection has joined for a client that is also a member on another
-    /// one. Such a client takes this broker for two, as when the address of another was lent to it.
+    /// Returns the memberships of `connection` whose client is also a member of the same group on
+    /// another connection.
+    ///
+    /// Such a client sees this broker as two brokers, for example when this broker's address has
+    /// been lent to another broker.
     pub fn of_second_connection(&self, connection: u64) -> Vec<(ClientChannelInfo, ConsumerData)> {
-        let joined = |name: &str, group: &ConsumerGroup| {
+        let duplicate_membership = |name: &str, group: &ConsumerGroup| {
             let state = group.state.read();
-            let own = &state.members_by_connection_id.get(&connection)?.info;
-            let mut all = state
-                .members_by_connection_id
-                .values()
-                .map(|member| &member.info);
-            all.find(|other| {
-                other.client_id == own.client_id && other.connection_id != connection
-            })?;
+            let members = &state.members_by_connection_id;
+            let client = &members.get(&connection)?.info;
+            let has_other_connection = members.values().any(|other| {
+                other.info.client_id == client.client_id && other.info.connection_id != connection
+            });
+            if !has_other_connection {
+                return None;
+            }
+
             let subscriptions = state.subscriptions.values();
             let data = ConsumerData {
                 consume_from_where: state.consume_from_where,
@@ -224,15 +246,17 @@ impl ConsumerManager {
                 subscription_data_set: subscriptions.map(|s| (*s.data).clone()).collect(),
                 unit_mode: false,
             };
-            Some((own.clone(), data))
+            Some((client.clone(), data))
         };
+
         let groups = self.groups.read();
         groups
             .iter()
-            .filter_map(|(name, group)| joined(name, group))
+            .filter_map(|(name, group)| duplicate_membership(name, group))
             .collect()
     }
 
+    /// The total number of members in all groups.
     pub fn count(&self) -> usize {
         self.groups
             .read()
@@ -255,6 +279,8 @@ impl ConsumerManager {
 }
 
 impl ConsumerGroup {
+    /// Adds or updates a member. Returns `None` if the group has been removed, in which case the
+    /// caller must look it up again.
     fn register(
         &self,
         data: &ConsumerData,
@@ -265,11 +291,13 @@ impl ConsumerGroup {
         if state.is_removed {
             return None;
         }
+
         state.consume_type = data.consume_type;
         state.message_model = data.message_model;
         state.consume_from_where = data.consume_from_where;
         let (subscriptions_changed, has_all_subscriptions) =
             state.update_subscriptions(&data.group_name, info, &data.subscription_data_set, memory);
+
         let versions = data.subscription_data_set.iter();
         let member = ConsumerGroupMember {
             info: info.clone(),
@@ -278,17 +306,15 @@ impl ConsumerGroup {
                 .collect(),
             message_model: data.message_model,
         };
+
         let has_unsubscribed = state
             .members_by_connection_id
             .get(&info.connection_id)
-            .is_some_and(|before| {
-                let mut topics = before.sub_version_by_topic.keys();
-                before.has_no_subscription()
-                    || topics.any(|topic| !member.sub_version_by_topic.contains_key(topic))
-            });
+            .is_some_and(|previous| member.may_have_unsubscribed_since(previous));
         let may_read_less = has_unsubscribed
             || state.members_by_connection_id.is_empty()
             || state.members_by_connection_id.len() < state.member_count_at_last_heartbeat;
+
         let is_new_member = state
             .members_by_connection_id
             .insert(info.connection_id, member)
@@ -297,6 +323,7 @@ impl ConsumerGroup {
         if is_new_member {
             tracing::info!(group = data.group_name, client = %info.client_id, peer = %info.peer, "a consumer joined");
         }
+
         Some(ConsumerRegistrationOutcome {
             needs_rebalance: is_new_member || subscriptions_changed,
             is_new_member,
@@ -305,29 +332,29 @@ impl ConsumerGroup {
         })
     }
 
-    /// The topics that any member has subscribed to. [`Self::subscriptions`] has only those of the
-    /// last heartbeat.
+    /// The topics that any member subscribes to. In contrast, [`Self::subscriptions`] has only the
+    /// topics of the group's last heartbeat.
     pub fn topics_of_members(&self) -> BTreeSet<String> {
         let state = self.state.read();
         let members = state.members_by_connection_id.values();
         let topics: BTreeSet<&String> = members
-            .flat_map(|one| one.sub_version_by_topic.keys())
+            .flat_map(|member| member.sub_version_by_topic.keys())
             .collect();
         topics.into_iter().cloned().collect()
     }
 
-    /// Whether a member subscribes to nothing but retry topics, as one that is given its queues
-    /// with `assign()`.
+    /// Whether some member subscribes only to retry topics, as a consumer that uses `assign()`
+    /// does.
     pub fn has_member_without_subscription(&self) -> bool {
         self.state.read().has_member_without_subscription()
     }
 
-    /// Whether all members broadcast, so that none uses the group's offsets.
-    /// [`Self::is_broadcasting`] follows the last heartbeat.
+    /// Whether all members are in broadcasting mode, so that none uses the group's offsets. In
+    /// contrast, [`Self::is_broadcasting`] reflects only the last heartbeat.
     pub fn has_only_broadcasting_members(&self) -> bool {
         let state = self.state.read();
         let broadcasts =
-            |one: &ConsumerGroupMember| one.message_model == MessageModel::Broadcasting;
+            |member: &ConsumerGroupMember| member.message_model == MessageModel::Broadcasting;
         !state.members_by_connection_id.is_empty()
             && state.members_by_connection_id.values().all(broadcasts)
     }
@@ -338,18 +365,19 @@ impl ConsumerGroup {
         state.subscriptions.get(topic).map(|s| Arc::clone(&s.data))
     }
 
-    /// The earliest time at which a member is known to have wanted the topic, in milliseconds since
-    /// 1970.
+    /// The earliest time at which a member is known to have subscribed to the topic, in
+    /// milliseconds since 1970.
     ///
-    /// A client sends no heartbeat until it finds a broker, but its `subVersion` is the time at which
-    /// it subscribed. Java's 5.x client renews that while the topic is missing, except for the retry
-    /// topic (upstream `RebalanceImpl.rebalanceByTopic`).
+    /// A client sends no heartbeat until it finds a broker, but its `subVersion` is the time at
+    /// which it subscribed. The Java 5.x client renews the `subVersion` while the topic is missing,
+    /// except for the retry topic (upstream `RebalanceImpl.rebalanceByTopic`).
     pub fn subscribed_at_ms(&self, topic: &str, clock: &dyn Clock) -> Option<i64> {
         let state = self.state.read();
-        let known_for = clock
+        let age = clock
             .monotonic()
             .saturating_sub(state.subscriptions.get(topic)?.created_at);
-        let known_since = clock.now_ms() - i64::try_from(known_for.as_millis()).ok()?;
+        let created_at_ms = clock.now_ms() - i64::try_from(age.as_millis()).ok()?;
+
         let versions = state
             .members_by_connection_id
             .values()
@@ -357,11 +385,11 @@ impl ConsumerGroup {
             .flat_map(|member| &member.sub_version_by_topic)
             .filter(|(name, _)| *name == topic || name.starts_with(RETRY_GROUP_TOPIC_PREFIX));
         let times = versions.filter_map(|(_, version)| timestamp_ms(*version));
-        Some(times.fold(known_since, i64::min))
+        Some(times.fold(created_at_ms, i64::min))
     }
 
-    /// Whether this member's last heartbeat had this version of the subscription. The group's
-    /// version may be lower, if it comes from a member whose clock is late.
+    /// Whether the last heartbeat on `connection` reported `sub_version` for the topic. The group's
+    /// version may be lower, if it came from a member whose clock is behind.
     pub fn has_reported_version(&self, connection: u64, topic: &str, sub_version: i64) -> bool {
         let state = self.state.read();
         state
@@ -395,10 +423,12 @@ impl ConsumerGroup {
         self.state.read().message_model
     }
 
-    /// Whether a member is known to begin at the end of a queue in which the group has no offset.
+    /// Whether the members are known to start at the end of a queue for which the group has no
+    /// offset.
     ///
-    /// This is never known for pull consumers: Java's always report `CONSUME_FROM_LAST_OFFSET`,
-    /// regardless of their configuration (`DefaultLitePullConsumerImpl.consumeFromWhere`).
+    /// This is never known for pull consumers, because the Java ones always report
+    /// `CONSUME_FROM_LAST_OFFSET` regardless of their configuration
+    /// (`DefaultLitePullConsumerImpl.consumeFromWhere`).
     pub fn starts_at_end(&self) -> bool {
         !self.is_pull() && self.consume_from_where() == ConsumeFromWhere::ConsumeFromLastOffset
     }
@@ -434,7 +464,7 @@ impl ConsumerGroup {
         ids.into_iter().collect()
     }
 
-    /// The members in the order of their connections.
+    /// The members, sorted by connection id.
     pub fn members(&self) -> Vec<ClientChannelInfo> {
         let state = self.state.read();
         let mut members: Vec<_> = state
@@ -446,8 +476,8 @@ impl ConsumerGroup {
         members
     }
 
-    /// The newest connection of a client, for requests that the broker passes on to it (307, 309,
-    /// 221).
+    /// Finds the newest connection of a client, for requests that the broker forwards to it
+    /// (request codes 307, 309 and 221).
     pub fn find(&self, client_id: &str) -> Option<ClientChannelInfo> {
         let state = self.state.read();
         state
@@ -477,32 +507,37 @@ impl ConsumerGroupState {
         last.sub_version_by_topic.get(topic).copied()
     }
 
-    /// Whether a subscription replaces the group's current one. The version is the time on the
-    /// client's clock. Between two clients the higher version wins. For one client the later
-    /// subscription wins, whatever its clock says. If the client that sent the current subscription
-    /// has left, the other one replaces it.
+    /// Whether the subscription `data`, sent by the client `info`, replaces the group's `current`
+    /// one.
+    ///
+    /// A version is a timestamp from the client's clock. Between two clients, the higher version
+    /// wins. From the same client, the subscription sent later wins, whatever its version. If the
+    /// client that sent `current` has left, `data` replaces it.
     fn replaces(
         &self,
         info: &ClientChannelInfo,
         data: &SubscriptionData,
-        known: &ConsumerGroupSubscription,
+        current: &ConsumerGroupSubscription,
     ) -> bool {
         let version = data.sub_version;
-        if version == known.data.sub_version {
-            return known.sender_connection_id == info.connection_id && *data != *known.data;
+        if version == current.data.sub_version {
+            return current.sender_connection_id == info.connection_id && *data != *current.data;
         }
+
         match self.last_reported_version(info, &data.topic) {
-            Some(before) if before != version => true,
-            None if version > known.data.sub_version => true,
+            Some(last_version) if last_version != version => true,
+            None if version > current.data.sub_version => true,
             _ => !self
                 .members_by_connection_id
-                .contains_key(&known.sender_connection_id),
+                .contains_key(&current.sender_connection_id),
         }
     }
 
-    /// Upstream `ConsumerGroupInfo.updateSubscription`: newer subscriptions replace older ones
-    /// ([`Self::replaces`]), and topics that are missing in the heartbeat are removed. Returns
-    /// whether the topics have changed, and whether `memory` had room for all subscriptions.
+    /// Applies the subscriptions of a heartbeat (upstream `ConsumerGroupInfo.updateSubscription`).
+    ///
+    /// Newer subscriptions replace older ones (see [`Self::replaces`]), and topics that are missing
+    /// from the heartbeat are removed. Returns whether the set of topics has changed, and whether
+    /// `memory` had room for all subscriptions.
     fn update_subscriptions(
         &mut self,
         group: &str,
@@ -510,71 +545,21 @@ impl ConsumerGroupState {
         latest: &[SubscriptionData],
         memory: &MemoryPool,
     ) -> (bool, bool) {
-        let mut changed = false;
-        let mut is_complete = true;
-        let from = info.connection_id;
+        let mut have_topics_changed = false;
+        let mut has_stored_all = true;
+
         for data in latest {
-            let replaces = self
-                .subscriptions
-                .get(&data.topic)
-                .is_some_and(|known| self.replaces(info, data, known));
-            if !replaces && let Some(known) = self.subscriptions.get_mut(&data.topic) {
-                // The client has reconnected.
-                if known.data.sub_version == data.sub_version
-                    && !self
-                        .members_by_connection_id
-                        .contains_key(&known.sender_connection_id)
-                {
-                    known.sender_connection_id = from;
-                }
-                continue;
+            let current = self.subscriptions.get(&data.topic);
+            let is_new_topic = current.is_none();
+            if current.is_some_and(|current| !self.replaces(info, data, current)) {
+                self.adopt_orphaned_subscription(info, data);
+            } else if self.store_subscription(group, info, data, memory) {
+                have_topics_changed |= is_new_topic;
+            } else {
+                has_stored_all = false;
             }
-            let known = self.subscriptions.get(&data.topic);
-            let created_at = known.map_or(info.last_heartbeat_at, |known| known.created_at);
-            let bytes = ledger::subscription_bytes(data);
-            let admitted = match self.subscriptions.get_mut(&data.topic) {
-                None => memory.try_reserve(bytes).map(|reserved| (None, reserved)),
-                Some(known) => known
-                    .memory
-                    .try_grow_to(bytes)
-                    .then(|| self.subscriptions.remove(&data.topic))
-                    .flatten()
-                    .map(|known| (Some(known.data), known.memory)),
-            };
-            let Some((before, mut reserved)) = admitted else {
-                is_complete = false;
-                continue;
-            };
-            reserved.resize(bytes);
-            match before {
-                None => {
-                    tracing::info!(
-                        group,
-                        topic = data.topic,
-                        expression = data.sub_string,
-                        "a new subscription"
-                    );
-                    changed = true;
-                }
-                Some(before) if before.sub_string != data.sub_string => {
-                    tracing::info!(
-                        group,
-                        topic = data.topic,
-                        from = before.sub_string,
-                        to = data.sub_string,
-                        "a subscription changed"
-                    );
-                }
-                Some(_) => {}
-            }
-            let new = ConsumerGroupSubscription {
-                data: Arc::new(data.clone()),
-                sender_connection_id: from,
-                created_at,
-                memory: reserved,
-            };
-            self.subscriptions.insert(data.topic.clone(), new);
         }
+
         self.subscriptions.retain(|topic, _| {
             let keep = latest.iter().any(|data| data.topic == *topic);
             if !keep {
@@ -583,11 +568,90 @@ impl ConsumerGroupState {
                     topic,
                     "a subscription is gone from the latest heartbeat"
                 );
-                changed = true;
+                have_topics_changed = true;
             }
             keep
         });
-        (changed, is_complete)
+
+        (have_topics_changed, has_stored_all)
+    }
+
+    /// Makes `info` the sender of the group's subscription if that has the same version as `data`
+    /// and its original sender has left. This happens when a client reconnects.
+    fn adopt_orphaned_subscription(&mut self, info: &ClientChannelInfo, data: &SubscriptionData) {
+        let members = &self.members_by_connection_id;
+        if let Some(current) = self.subscriptions.get_mut(&data.topic)
+            && current.data.sub_version == data.sub_version
+            && !members.contains_key(&current.sender_connection_id)
+        {
+            current.sender_connection_id = info.connection_id;
+        }
+    }
+
+    /// Stores `data` as the group's subscription to its topic. Returns false, and changes nothing,
+    /// if `memory` has no room for it.
+    fn store_subscription(
+        &mut self,
+        group: &str,
+        info: &ClientChannelInfo,
+        data: &SubscriptionData,
+        memory: &MemoryPool,
+    ) -> bool {
+        // A replacement reuses the memory reservation of the subscription that it replaces.
+        let bytes = ledger::subscription_bytes(data);
+        if let Some(current) = self.subscriptions.get_mut(&data.topic)
+            && !current.memory.try_grow_to(bytes)
+        {
+            return false;
+        }
+
+        let (previous_data, created_at, mut reservation) =
+            match self.subscriptions.remove(&data.topic) {
+                Some(previous) => (Some(previous.data), previous.created_at, previous.memory),
+                None => match memory.try_reserve(bytes) {
+                    Some(reservation) => (None, info.last_heartbeat_at, reservation),
+                    None => return false,
+                },
+            };
+        reservation.resize(bytes);
+        log_subscription_change(group, previous_data.as_deref(), data);
+
+        let subscription = ConsumerGroupSubscription {
+            data: Arc::new(data.clone()),
+            sender_connection_id: info.connection_id,
+            created_at,
+            memory: reservation,
+        };
+        self.subscriptions.insert(data.topic.clone(), subscription);
+        true
+    }
+}
+
+/// Logs `data` if it is a new subscription, or if its expression differs from `previous`.
+fn log_subscription_change(
+    group: &str,
+    previous: Option<&SubscriptionData>,
+    data: &SubscriptionData,
+) {
+    match previous {
+        None => {
+            tracing::info!(
+                group,
+                topic = data.topic,
+                expression = data.sub_string,
+                "a new subscription"
+            );
+        }
+        Some(previous) if previous.sub_string != data.sub_string => {
+            tracing::info!(
+                group,
+                topic = data.topic,
+                from = previous.sub_string,
+                to = data.sub_string,
+                "a subscription changed"
+            );
+        }
+        Some(_) => {}
     }
 }
 

@@ -1,5 +1,6 @@
-//! Long runs of messages that a tag filter excludes. A lag calculation reads a bounded number of
-//! ConsumeQueue entries, and the next one continues where it has stopped.
+//! A cache of long runs of messages that a tag filter excludes. Each lag calculation reads a
+//! bounded number of ConsumeQueue entries; the cache lets the next calculation resume where the
+//! previous one stopped.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -25,7 +26,8 @@ impl FilteredRunKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FilteredRunEnd {
     pub queue_offset: i64,
-    /// Differs from that of the queue's entry if the topic was created again, or the log was cut.
+    /// The message's log position. It no longer matches the queue's entry if the topic was
+    /// recreated or the log was truncated.
     pub phy_offset: i64,
 }
 

@@ -1,4 +1,5 @@
-//! What a new master knows about consumers whose pulls were lost with its predecessor.
+//! The state with which a new master forces a rebalance of consumers whose pull requests were lost
+//! with the previous master.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,23 +7,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-/// Which groups pull, and which are made to give up their queues.
+/// Tracks which groups pull, and which groups are being forced to give up their queues.
 #[derive(Debug, Default)]
 pub struct ForcedRebalanceTable {
     is_tracking_pulls: AtomicBool,
     pulling_groups: Mutex<HashSet<Box<str>>>,
-    /// Each with the time at which a member first asked for the members.
+    /// The groups whose queues are being revoked, each with the time at which a member first
+    /// requested the member list.
     revocation_start_by_group: Mutex<HashMap<Box<str>, Option<Instant>>>,
 }
 
 impl ForcedRebalanceTable {
-    /// Begins to note the groups that pull.
+    /// Starts recording which groups pull.
     pub fn watch_pulls(&self) {
         self.pulling_groups.lock().clear();
         self.is_tracking_pulls.store(true, Ordering::Relaxed);
     }
 
-    /// Notes a pull of a group that exists.
+    /// Records a pull by `group`, if pulls are being watched. The group must exist.
     #[inline]
     pub fn note_pull(&self, group: &str) {
         if self.is_tracking_pulls.load(Ordering::Relaxed) {
@@ -30,24 +32,30 @@ impl ForcedRebalanceTable {
         }
     }
 
-    /// Ends [`Self::watch_pulls`], and returns the groups.
+    /// Stops the recording that [`Self::watch_pulls`] started, and returns the groups that have
+    /// pulled.
     pub fn take_pulling(&self) -> HashSet<Box<str>> {
         self.is_tracking_pulls.store(false, Ordering::Relaxed);
         std::mem::take(&mut self.pulling_groups.lock())
     }
 
-    /// From now on the members of this group are told that they are none.
+    /// Starts hiding the members of `group` from its member list, so that they give up their
+    /// queues.
     pub fn revoke(&self, group: &str) {
         self.revocation_start_by_group
             .lock()
             .insert(group.into(), None);
     }
 
-    /// Whether a client that asks for the members of this group must not find itself among them.
+    /// Whether a client that requests the member list of `group` must not find itself in it.
+    /// Records `now` on the first such request.
     pub fn hides_members(&self, group: &str, now: Instant) -> bool {
-        let mut revoked = self.revocation_start_by_group.lock();
-        let asked = revoked.get_mut(group);
-        asked.map(|first| first.get_or_insert(now)).is_some()
+        let mut revocations = self.revocation_start_by_group.lock();
+        let Some(hidden_since) = revocations.get_mut(group) else {
+            return false;
+        };
+        hidden_since.get_or_insert(now);
+        true
     }
 
     /// When [`Self::hides_members`] was first true for this group.
@@ -55,7 +63,7 @@ impl ForcedRebalanceTable {
         *self.revocation_start_by_group.lock().get(group)?
     }
 
-    /// Ends [`Self::revoke`].
+    /// Undoes [`Self::revoke`], so that the members of `group` are listed again.
     pub fn restore(&self, group: &str) {
         self.revocation_start_by_group.lock().remove(group);
     }

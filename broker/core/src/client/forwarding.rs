@@ -1,4 +1,4 @@
-//! What a member of a group knows about the requests that it forwards to its master.
+//! The state of the requests that a broker forwards to the master of its group.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,37 +8,37 @@ use runtime::sync::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Time in which a process that was frozen has read the requests that waited in its sockets.
+/// How long a process needs after a freeze to read the requests that queued up in its sockets.
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
 
-/// Forwarded requests of all clients.
+/// Tracks the forwarded requests of all clients.
 #[derive(Debug, Default)]
 pub struct RequestForwardingState {
-    /// Each request without a response has a clone.
+    /// Counts the requests in flight: each [`ForwardedRequestGuard`] holds a clone.
     in_flight_counter: Arc<()>,
-    activity: Mutex<ForwardingActivityAndDeadlines>,
+    activity: Mutex<ForwardingActivity>,
     is_closed: watch::Sender<bool>,
     has_no_successor_master: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct ForwardingActivityAndDeadlines {
+struct ForwardingActivity {
     last_request_at: Option<Instant>,
-    /// Without a tick before this time, the process was frozen.
+    /// If no tick happens before this deadline, the process is considered to have been frozen.
     process_pause_deadline: Option<Instant>,
     process_resumed_at: Option<Instant>,
-    /// The term in which a leadership transfer has begun, and when that is given up.
+    /// The term in which a leadership transfer began, and the deadline at which it is abandoned.
     leader_transfer_deadline: Option<(u64, Instant)>,
 }
 
-/// Counts a forwarded request as unanswered until it is dropped.
+/// Counts a forwarded request as in flight until the guard is dropped.
 #[derive(Debug)]
 pub struct ForwardedRequestGuard {
     _in_flight: Arc<()>,
 }
 
 impl RequestForwardingState {
-    /// Notes that a request is forwarded.
+    /// Records that a request is being forwarded.
     pub fn begin(&self, now: Instant) -> ForwardedRequestGuard {
         self.activity.lock().last_request_at = Some(now);
         ForwardedRequestGuard {
@@ -51,61 +51,68 @@ impl RequestForwardingState {
         Arc::strong_count(&self.in_flight_counter) - 1
     }
 
-    /// Whether all requests are answered, and none was forwarded for this long.
-    pub fn is_idle(&self, time: Duration, now: Instant) -> bool {
+    /// Whether no request is in flight and none has been forwarded for `idle_time`.
+    pub fn is_idle(&self, idle_time: Duration, now: Instant) -> bool {
         let last = self.activity.lock().last_request_at;
-        self.unanswered() == 0 && last.is_none_or(|last| now >= last + time)
+        self.unanswered() == 0 && last.is_none_or(|last| now >= last + idle_time)
     }
 
-    /// Notes that the process runs. It counts as frozen if the next call comes after
-    /// `freeze_timeout`.
+    /// Records that the process is running. It is considered to have been frozen if the next call
+    /// comes more than `freeze_timeout` later.
     pub fn tick(&self, now: Instant, freeze_timeout: Duration) {
-        let mut times = self.activity.lock();
-        let deadline = times.process_pause_deadline.replace(now + freeze_timeout);
+        let mut activity = self.activity.lock();
+        let deadline = activity
+            .process_pause_deadline
+            .replace(now + freeze_timeout);
         if deadline.is_some_and(|deadline| now > deadline) {
-            times.process_resumed_at = Some(now);
+            activity.process_resumed_at = Some(now);
         }
     }
 
     /// Whether a request that is read now may have waited through a freeze of this process.
     pub fn was_frozen(&self, now: Instant) -> bool {
-        let times = self.activity.lock();
-        times
+        let activity = self.activity.lock();
+        let is_tick_overdue = activity
             .process_pause_deadline
-            .is_some_and(|deadline| now > deadline)
-            || times
-                .process_resumed_at
-                .is_some_and(|at| now < at + BACKLOG_TIME)
+            .is_some_and(|deadline| now > deadline);
+        let has_just_resumed = activity
+            .process_resumed_at
+            .is_some_and(|resumed_at| now < resumed_at + BACKLOG_TIME);
+        is_tick_overdue || has_just_resumed
     }
 
-    /// Notes that the leader of this term logs its last offsets, and then transfers its leadership.
+    /// Records that the leader of `term` is logging its final offsets and will then transfer
+    /// leadership.
     pub fn begin_transfer(&self, term: u64, deadline: Instant) {
         self.activity.lock().leader_transfer_deadline = Some((term, deadline));
     }
 
-    /// Notes that the transfer is over before its deadline.
+    /// Records that the leadership transfer ended before its deadline.
     pub fn end_transfer(&self) {
         self.activity.lock().leader_transfer_deadline = None;
     }
 
-    /// Whether an offset that is committed now would not reach the next leader.
+    /// Whether a leadership transfer is in progress in `term`, so that an offset committed now
+    /// would not reach the next leader.
     pub fn is_transferring(&self, term: u64, now: Instant) -> bool {
         let transfer = self.activity.lock().leader_transfer_deadline;
-        transfer.is_some_and(|(of, deadline)| of == term && now < deadline)
+        transfer.is_some_and(|(transfer_term, deadline)| transfer_term == term && now < deadline)
     }
 
-    /// Notes whether this broker, which stops, is still master because nobody could take over.
+    /// Records whether this broker, while shutting down, is still master because no other broker
+    /// could take over.
     pub fn set_last_master(&self, is_last: bool) {
         self.has_no_successor_master
             .store(is_last, Ordering::Release);
     }
 
-    /// Whether it is so. No request then needs to wait for a successor.
+    /// Whether this broker is shutting down without a successor as master. If so, requests need not
+    /// wait for one.
     pub fn is_last_master(&self) -> bool {
         self.has_no_successor_master.load(Ordering::Acquire)
     }
 
-    /// Ends the forwarding, because the broker stops.
+    /// Stops forwarding, because the broker is shutting down.
     pub fn close(&self) {
         self.is_closed.send_replace(true);
     }

@@ -1,4 +1,4 @@
-//! Limits what heartbeats add to the tables of producers and consumers.
+//! Limits the memory that heartbeats can occupy in the producer and consumer tables.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,24 +6,25 @@ use std::sync::Arc;
 use protocol::body::{ConsumerData, SubscriptionData};
 use runtime::sync::Mutex;
 
-/// Limit for all clients: about 100,000 usual memberships.
+/// The limit for all clients together, enough for about 100,000 typical memberships.
 pub(super) const MAX_BYTES: usize = 64 << 20;
-/// Limit for one connection, so that a few cannot keep all others out.
+/// The limit for one connection, so that a few connections cannot starve the others.
 const MAX_BYTES_PER_CONNECTION: usize = 4 << 20;
-/// What a membership or a subscription takes besides its texts, and the same for a tag.
+/// The estimated overhead of a membership or subscription, excluding its strings.
 const ENTRY_BYTES: usize = 256;
+/// The estimated overhead of a tag, excluding its string.
 const TAG_BYTES: usize = 48;
 
-/// Something that is kept for a connection.
+/// An item that the broker stores for a connection and charges to its memory limit.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ConnectionRegistrationItem {
-    /// Its client id; a connection should have only one.
+    /// The connection's client id. There should be only one.
     ClientId(Arc<str>),
-    /// Its membership in this producer group.
+    /// The connection's membership in the named producer group.
     Producer(String),
-    /// Its membership in this consumer group, with its subscriptions.
+    /// The connection's membership in the named consumer group, including its subscriptions.
     Consumer(String),
-    /// The copy of its subscriptions that a gRPC session has.
+    /// A gRPC session's own copy of its subscriptions.
     Session,
 }
 
@@ -37,7 +38,8 @@ impl ConnectionRegistrationItem {
     }
 }
 
-/// What a subscription takes in the table of consumers, which has its topic three times.
+/// Estimates the memory of a subscription in the consumer table, which stores its topic three
+/// times.
 pub(super) fn subscription_bytes(data: &SubscriptionData) -> usize {
     let texts = 3 * data.topic.len() + data.sub_string.len() + data.expression_type.len();
     let tags: usize = data.tags_set.iter().map(|tag| TAG_BYTES + tag.len()).sum();
@@ -61,20 +63,21 @@ struct ConnectionRegistrationMemory {
 }
 
 impl ClientRegistrationMemoryTracker {
-    /// Counts a registration, or its renewal. Returns false if there is no room for it.
+    /// Accounts for a new or renewed registration. Returns false if there is no room for it.
     #[must_use]
     pub fn admit(&self, connection: u64, registration: ConnectionRegistrationItem) -> bool {
         self.admit_all(connection, [(registration, 0)])
     }
 
-    /// The same for a client id. Returns the one copy that is counted, which all memberships of the
-    /// connection must share.
+    /// Accounts for a client id, and returns the accounted copy, which all memberships of the
+    /// connection must share. Returns `None` if there is no room for it.
     #[must_use]
     pub fn admit_client_id(&self, connection: u64, id: &Arc<str>) -> Option<Arc<str>> {
         let registration = ConnectionRegistrationItem::ClientId(Arc::clone(id));
         if !self.admit(connection, registration.clone()) {
             return None;
         }
+
         let accounts = self.0.lock();
         let entries = &accounts.connections.get(&connection)?.bytes_by_registration;
         match entries.get_key_value(&registration)?.0 {
@@ -83,7 +86,8 @@ impl ClientRegistrationMemoryTracker {
         }
     }
 
-    /// The same for a consumer. A renewal that does not grow is always admitted.
+    /// Accounts for a consumer and its subscriptions. Returns false if there is no room; a renewal
+    /// that does not grow is always admitted.
     #[must_use]
     pub fn admit_consumer(&self, connection: u64, data: &ConsumerData) -> bool {
         let bytes = data.subscription_data_set.iter().map(subscription_bytes);
@@ -91,7 +95,8 @@ impl ClientRegistrationMemoryTracker {
         self.admit_all(connection, [(group, bytes.sum())])
     }
 
-    /// The same for a gRPC session, which keeps the topics and the expressions, too.
+    /// Accounts for the consumer of a gRPC session, including the session's own copy of the topics
+    /// and expressions. Returns false if there is no room.
     #[must_use]
     pub fn admit_session(
         &self,
@@ -99,50 +104,60 @@ impl ClientRegistrationMemoryTracker {
         group: &str,
         subscriptions: impl IntoIterator<Item = SubscriptionData>,
     ) -> bool {
-        let mut bytes = 0;
-        let mut copy = 0;
+        let mut consumer_bytes = 0;
+        let mut session_bytes = 0;
         for data in subscriptions {
-            bytes += subscription_bytes(&data);
-            copy += ENTRY_BYTES / 2 + data.topic.len() + data.sub_string.len();
+            consumer_bytes += subscription_bytes(&data);
+            session_bytes += ENTRY_BYTES / 2 + data.topic.len() + data.sub_string.len();
         }
-        let group = ConnectionRegistrationItem::Consumer(group.to_owned());
+
+        let consumer = ConnectionRegistrationItem::Consumer(group.to_owned());
         self.admit_all(
             connection,
-            [(group, bytes), (ConnectionRegistrationItem::Session, copy)],
+            [
+                (consumer, consumer_bytes),
+                (ConnectionRegistrationItem::Session, session_bytes),
+            ],
         )
     }
 
-    /// Counts all these registrations or none, each with so many bytes besides its name.
+    /// Accounts for either all of `registrations` or none. Each comes with the number of bytes that
+    /// it needs in addition to its name.
     fn admit_all<const N: usize>(
         &self,
         connection: u64,
         registrations: [(ConnectionRegistrationItem, usize); N],
     ) -> bool {
-        let registrations = registrations.map(|(registration, more)| {
-            let bytes = ENTRY_BYTES + 2 * registration.name().len() + more;
+        let sized_registrations = registrations.map(|(registration, extra_bytes)| {
+            let bytes = ENTRY_BYTES + 2 * registration.name().len() + extra_bytes;
             (registration, bytes)
         });
+
+        // Compute the new totals. A renewal replaces the size that was accounted before.
         let accounts = &mut *self.0.lock();
         let account = accounts.connections.entry(connection).or_default();
-        let mut own = account.total_bytes;
-        let mut all = accounts.total_bytes;
-        for (registration, bytes) in &registrations {
-            let before = account
+        let mut connection_total = account.total_bytes;
+        let mut broker_total = accounts.total_bytes;
+        for (registration, bytes) in &sized_registrations {
+            let old_bytes = account
                 .bytes_by_registration
                 .get(registration)
                 .copied()
                 .unwrap_or(0);
-            [own, all] = [own, all].map(|total| total - before + bytes);
+            connection_total = connection_total - old_bytes + bytes;
+            broker_total = broker_total - old_bytes + bytes;
         }
-        if own > MAX_BYTES_PER_CONNECTION || all > MAX_BYTES {
+        if connection_total > MAX_BYTES_PER_CONNECTION || broker_total > MAX_BYTES {
             return false;
         }
-        account.bytes_by_registration.extend(registrations);
-        (account.total_bytes, accounts.total_bytes) = (own, all);
+
+        account.bytes_by_registration.extend(sized_registrations);
+        account.total_bytes = connection_total;
+        accounts.total_bytes = broker_total;
         true
     }
 
-    /// Ends the count of one registration.
+    /// Releases the memory accounted for one registration.
     pub fn release(&self, connection: u64, registration: &ConnectionRegistrationItem) {
         let accounts = &mut *self.0.lock();
         if let Some(account) = accounts.connections.get_mut(&connection) {
@@ -155,7 +170,7 @@ impl ClientRegistrationMemoryTracker {
         }
     }
 
-    /// Ends the count of all registrations of a connection.
+    /// Releases the memory accounted for all registrations of a connection.
     pub fn connection_closed(&self, connection: u64) {
         let mut accounts = self.0.lock();
         let closed = accounts.connections.remove(&connection);
@@ -167,7 +182,7 @@ impl ClientRegistrationMemoryTracker {
 mod tests {
     use super::*;
 
-    /// A consumer of which three fit on a connection.
+    /// Builds a consumer so large that only three fit within a connection's limit.
     fn consumer(group: &str) -> ConsumerData {
         let subscription = SubscriptionData {
             sub_string: "a".repeat(MAX_BYTES_PER_CONNECTION / 4),

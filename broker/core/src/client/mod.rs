@@ -1,8 +1,8 @@
 //! Connected producers and consumers by group, and their connections.
 //!
-//! The two managers are tables with connection ids as keys. They never send anything: their
-//! functions return *whom to notify*, and [`ClientConnectionTable`] finds the connections for the
-//! ids. So they can be tested without a network and with any clock.
+//! [`ProducerManager`] and [`ConsumerManager`] are tables keyed by connection id. They never send
+//! anything: their functions return *whom to notify*, and [`ClientConnectionTable`] maps the ids to
+//! connections. They can therefore be tested without a network and with any clock.
 
 mod consumer;
 mod filtered_runs;
@@ -37,11 +37,11 @@ pub struct ClientChannelInfo {
     pub connection_id: u64,
     pub peer: SocketAddr,
     pub client_id: Arc<str>,
-    /// The user who has signed the heartbeat.
+    /// The user who signed the heartbeat.
     pub user: Option<Arc<str>>,
     pub language: LanguageCode,
     pub version: i32,
-    /// Time of its last heartbeat, on the monotonic clock.
+    /// The time of the client's last heartbeat, on the monotonic clock.
     pub last_heartbeat_at: Duration,
 }
 
@@ -54,20 +54,21 @@ impl ClientChannelInfo {
 
 /// A gRPC client, which has a session instead of a remoting connection.
 pub trait GrpcClientSession: Send + Sync {
-    /// Asks the producer what became of a half message. `record` is the message under its real
-    /// topic, with the offsets of its copy in the half queue. Returns false if the client cannot be
-    /// asked.
+    /// Asks the producer for the transaction state of a half message. `record` is the message under
+    /// its real topic, with the offsets of its copy in the half queue. Returns false if the request
+    /// cannot be sent.
     fn check_transaction(&self, record: &[u8]) -> bool;
 
-    /// Tells a consumer that another one has taken over this lite topic, if it can be reached.
+    /// Notifies the consumer, if it is reachable, that another consumer has taken over
+    /// `lite_topic`.
     fn notify_unsubscribe_lite(&self, lite_topic: String);
 
     /// Ends the session.
     fn close(&self);
 }
 
-/// The open connections and sessions that have sent a heartbeat. Both have the ids of
-/// [`Connection::next_id`].
+/// The open remoting connections and gRPC sessions that have sent a heartbeat. Both take their ids
+/// from [`Connection::next_id`].
 #[derive(Default)]
 pub struct ClientConnectionTable {
     remoting_connections: RwLock<HashMap<u64, Arc<Connection>>>,

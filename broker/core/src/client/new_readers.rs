@@ -1,22 +1,25 @@
 //! Consumer groups that have just begun to read a topic, for `honorConsumeFromWhere`.
 //!
-//! A new group asks for its offsets queue by queue, and may commit the first before it asks for the
-//! last. Without this table, the last would look like a queue that was added later.
+//! A new group queries its offsets queue by queue, and may commit the first before it queries the
+//! last. Without this table, the last queue would look like one that was added later.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use runtime::sync::Mutex;
 
-/// Stock consumers commit an offset for each of their queues well within this time.
+/// How long an entry is kept. Stock consumers commit an offset for each of their queues well within
+/// this time.
 const LIFETIME: Duration = Duration::from_secs(120);
-/// A group that is not noted may read a queue from its start, but skips nothing.
+/// The capacity of the table. A group that does not fit may read a queue from its start, but never
+/// skips messages.
 const MAX_ENTRIES: usize = 10_000;
 
-/// When a group began to read a topic. It may skip only a queue that had messages then.
+/// When a group began to read a topic. The group may skip a queue only if the queue had messages at
+/// that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReaderStart {
-    /// Milliseconds since 1970. It may be long before the group's first request.
+    /// The start time in milliseconds since 1970. It may be long before the group's first request.
     pub time_ms: i64,
     /// The end of the commit log at the group's first request.
     pub phy_offset: u64,
@@ -29,7 +32,8 @@ impl ReaderStart {
     }
 }
 
-/// `now` is [`store::Clock::monotonic`].
+/// The recent start of each group on each topic. The `now` parameters of its methods come from
+/// [`store::Clock::monotonic`].
 #[derive(Debug, Default)]
 pub struct NewReaderTable(Mutex<HashMap<(String, String), NewReader>>);
 
@@ -40,12 +44,13 @@ struct NewReader {
 }
 
 impl NewReaderTable {
-    /// Notes that a group begins to read a topic, unless that is known.
+    /// Records that a group begins to read a topic, unless an unexpired entry already exists.
     pub fn insert(&self, group: &str, topic: &str, start: ReaderStart, now: Duration) {
         let mut readers = self.0.lock();
         if readers.len() >= MAX_ENTRIES {
             readers.retain(|_, reader| now < reader.expires_at);
         }
+
         let key = (group.to_owned(), topic.to_owned());
         let is_known = readers
             .get(&key)
@@ -56,7 +61,7 @@ impl NewReaderTable {
         }
     }
 
-    /// The group's start, if its first request was a moment ago.
+    /// Returns when the group began to read the topic, or `None` if that was not recent.
     pub fn get(&self, group: &str, topic: &str, now: Duration) -> Option<ReaderStart> {
         let readers = self.0.lock();
         let reader = readers.get(&(group.to_owned(), topic.to_owned()))?;

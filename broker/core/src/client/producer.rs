@@ -15,8 +15,8 @@ pub struct ProducerManager {
 #[derive(Debug, Default)]
 struct ProducerTables {
     channels_by_group: HashMap<String, HashMap<u64, ClientChannelInfo>>,
-    /// For request-reply: the newest connection of each client id, and its user. No other user gets
-    /// the id while that connection is registered.
+    /// The newest connection of each client id, and its user, for routing request-reply messages.
+    /// No other user can take over the client id while that connection is registered.
     connection_by_client_id: HashMap<Arc<str>, (u64, Option<Arc<str>>)>,
 }
 
@@ -25,8 +25,9 @@ impl ProducerManager {
         let mut tables = self.tables.write();
         let ProducerTables {
             channels_by_group: groups,
-            connection_by_client_id: connection_of_client,
+            connection_by_client_id,
         } = &mut *tables;
+
         let members = match groups.get_mut(group) {
             Some(members) => members,
             None => groups.entry(group.to_owned()).or_default(),
@@ -34,11 +35,14 @@ impl ProducerManager {
         if !members.contains_key(&info.connection_id) {
             tracing::info!(group, client = %info.client_id, peer = %info.peer, "a producer joined");
         }
-        let known = connection_of_client.get(&info.client_id);
-        if known.is_none_or(|(_, user)| *user == info.user) {
-            let newest = (info.connection_id, info.user.clone());
-            connection_of_client.insert(Arc::clone(&info.client_id), newest);
+
+        // Another user must not take over a client id that is in use.
+        let owner = connection_by_client_id.get(&info.client_id);
+        if owner.is_none_or(|(_, user)| *user == info.user) {
+            let new_owner = (info.connection_id, info.user.clone());
+            connection_by_client_id.insert(Arc::clone(&info.client_id), new_owner);
         }
+
         members.insert(info.connection_id, info);
     }
 
@@ -67,6 +71,7 @@ impl ProducerManager {
     pub fn expire(&self, oldest: Duration) -> Vec<u64> {
         let mut tables = self.tables.write();
         let mut expired = Vec::new();
+
         tables.channels_by_group.retain(|group, members| {
             members.retain(|connection, info| {
                 let keep = !info.is_expired(oldest);
@@ -78,6 +83,7 @@ impl ProducerManager {
             });
             !members.is_empty()
         });
+
         for connection in &expired {
             tables.forget_unused(*connection);
         }
@@ -98,8 +104,8 @@ impl ProducerManager {
         members
     }
 
-    /// The connections of a group's eligible members, starting with member `n`. After the last
-    /// member the count continues with the first.
+    /// The connections of a group's eligible members, sorted and then rotated to start at index `n`
+    /// (modulo their number), for round-robin selection.
     pub fn connections_from(
         &self,
         group: &str,
@@ -110,6 +116,7 @@ impl ProducerManager {
         let Some(members) = tables.channels_by_group.get(group) else {
             return Vec::new();
         };
+
         let eligible = members.values().filter(|member| is_eligible(member));
         let mut connections: Vec<u64> = eligible.map(|member| member.connection_id).collect();
         connections.sort_unstable();
@@ -131,8 +138,9 @@ impl ProducerManager {
     /// The client on a connection, and its groups.
     pub fn of_connection(&self, connection: u64) -> Option<(ClientChannelInfo, Vec<String>)> {
         let tables = self.tables.read();
-        let all = tables.channels_by_group.iter();
-        let (groups, infos): (Vec<String>, Vec<&ClientChannelInfo>) = all
+        let (groups, infos): (Vec<String>, Vec<&ClientChannelInfo>) = tables
+            .channels_by_group
+            .iter()
             .filter_map(|(group, members)| members.get(&connection).map(|i| (group.clone(), i)))
             .unzip();
         let newest = infos
@@ -165,24 +173,34 @@ impl ProducerManager {
 }
 
 impl ProducerTables {
+    /// Removes `connection` from the client id index, unless it is still a member of a group.
     fn forget_unused(&mut self, connection: u64) {
-        if !self
-            .channels_by_group
+        let groups = &self.channels_by_group;
+        if groups
             .values()
             .any(|members| members.contains_key(&connection))
         {
-            // A client has a second connection while another member forwards its requests.
-            let groups = &self.channels_by_group;
-            self.connection_by_client_id.retain(|id, (used, user)| {
-                if *used != connection {
+            return;
+        }
+
+        self.connection_by_client_id
+            .retain(|client_id, (indexed_connection, user)| {
+                if *indexed_connection != connection {
                     return true;
                 }
-                let all = groups.values().flat_map(HashMap::values);
-                let same = all.filter(|other| other.client_id == *id && other.user == *user);
-                let newest = same.max_by_key(|other| other.last_heartbeat_at);
-                newest.map(|other| *used = other.connection_id).is_some()
+
+                // Fall back to another connection of the same client. A client has a second one while
+                // another broker of the group forwards its requests.
+                let fallback = groups
+                    .values()
+                    .flat_map(HashMap::values)
+                    .filter(|other| other.client_id == *client_id && other.user == *user)
+                    .max_by_key(|other| other.last_heartbeat_at);
+                if let Some(fallback) = fallback {
+                    *indexed_connection = fallback.connection_id;
+                }
+                fallback.is_some()
             });
-        }
     }
 }
 

@@ -1,9 +1,9 @@
-//! Locks of queues for ordered consumers (LOCK_BATCH_MQ 41, UNLOCK_BATCH_MQ 42). A lock expires 60
-//! s after its last renewal. It belongs to a client id and is kept when the client's connection
-//! closes, as in upstream's `RebalanceLockManager`.
+//! Queue locks for ordered consumers (LOCK_BATCH_MQ 41, UNLOCK_BATCH_MQ 42). A lock expires 60
+//! seconds after its last renewal. It belongs to a client id and survives the closing of the
+//! client's connection, as in upstream's `RebalanceLockManager`.
 //!
-//! In a group that elects its master, the holders are a part of the [state log](crate::state_log).
-//! Timely renewals are not: a new master renews all locks.
+//! In a group that elects its master, lock holders are recorded in the [state
+//! log](crate::state_log). Timely renewals are not recorded, because a new master renews all locks.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,39 +14,41 @@ use protocol::body::MessageQueue;
 use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// As upstream's `rocketmq.broker.rebalance.lockMaxLiveTime`. Clients renew their locks every 20 s.
+/// How long a lock lives without renewal (upstream `rocketmq.broker.rebalance.lockMaxLiveTime`).
+/// Clients renew their locks every 20 s.
 pub const LOCK_MAX_LIVE: Duration = Duration::from_secs(60);
 /// How long clients trust a lock: upstream's `rocketmq.client.rebalance.lockMaxLiveTime`.
 const CLIENT_LOCK_LIVE: Duration = Duration::from_secs(30);
 
-/// Limit of the table: about 200,000 usual locks.
+/// The memory limit of the lock table, enough for about 200,000 typical locks.
 const MAX_BYTES: usize = 64 << 20;
-/// Limit of one group's locks, so that it cannot keep all others from theirs.
+/// The maximum number of locks per group, so that one group cannot starve the others.
 const MAX_LOCKS_PER_GROUP: usize = 65_536;
-/// Limit of the names in one lock together; real ones are far shorter.
+/// The maximum total length of the names in one lock. Real names are far shorter.
 const MAX_NAME_BYTES: usize = 2048;
-/// What a lock takes besides its names.
+/// The estimated overhead of a lock, excluding its names.
 const LOCK_BYTES: usize = 192;
 
 #[derive(Debug)]
 pub struct RebalanceLockManager {
     memory: MemoryPool,
     locks_by_group: Mutex<HashMap<String, HashMap<MessageQueue, QueueLockEntry>>>,
-    /// Locks whose holder has changed since [`Self::take_unlogged`]. `None` unless this broker
-    /// writes them to the log. It is locked after `groups`.
+    /// The locks whose holder has changed since the last [`Self::take_unlogged`]. `None` unless
+    /// this broker writes locks to the state log. Lock order: `locks_by_group` first, then this.
     locks_pending_state_log: Mutex<Option<BTreeSet<(String, MessageQueue)>>>,
-    /// Number of new locks for the log, and how many of them are known to be safe there.
+    /// The number of lock grants that have been queued for the state log.
     grant_count: AtomicU64,
+    /// How many of the grants in `grant_count` are known to be durable.
     durable_grant_count: AtomicU64,
 }
 
-/// The holder of a queue's lock, as the state log has it.
+/// The holder of a queue lock, as recorded in the state log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct QueueLockStateLogRow {
     pub group: String,
     pub queue: MessageQueue,
-    /// `None` if the lock has ended.
+    /// The holder's client id, or `None` if the lock was released or has expired.
     pub client_id: Option<String>,
 }
 
@@ -66,7 +68,7 @@ impl Default for RebalanceLockManager {
 struct QueueLockEntry {
     _memory: MemoryReservation,
     client_id: String,
-    /// Time on the monotonic clock.
+    /// When the lock was granted or last renewed, on the monotonic clock.
     renewed_at: Duration,
 }
 
@@ -77,8 +79,9 @@ impl QueueLockEntry {
 }
 
 impl RebalanceLockManager {
-    /// Locks queues that are free or expired, and renews the client's own locks. Returns the queues
-    /// that the client has locked now. A full table has no new locks.
+    /// Acquires those of `queues` that are free or whose lock has expired, and renews the client's
+    /// existing locks. Returns the queues that the client now holds. No new lock is granted while
+    /// the table is full.
     pub fn try_lock_batch<'q>(
         &self,
         group: &str,
@@ -91,15 +94,17 @@ impl RebalanceLockManager {
             Some(locks) => locks,
             None => groups.entry(group.to_owned()).or_default(),
         };
-        let mut locked = BTreeSet::new();
+
+        let mut locked_queues = BTreeSet::new();
         for queue in queues {
             let has_room = locks.len() < MAX_LOCKS_PER_GROUP;
             let new_lock = || self.new_lock(group, queue, client_id, now);
             match locks.get_mut(queue) {
                 Some(lock) if lock.client_id == client_id => {
                     if now.saturating_sub(lock.renewed_at) > LOCK_MAX_LIVE - CLIENT_LOCK_LIVE {
-                        // This master may have been frozen. Its successor would free the queue while
-                        // the client still trusts this renewal.
+                        // The renewal is late, so this master may have been frozen. Log it like a
+                        // grant, or a successor would free the queue while the client still trusts
+                        // this renewal.
                         self.note_grant(group, queue);
                     }
                     lock.renewed_at = now;
@@ -124,14 +129,16 @@ impl RebalanceLockManager {
                 }
                 Some(_) | None => continue,
             }
-            locked.insert(queue.clone());
+            locked_queues.insert(queue.clone());
         }
+
         if locks.is_empty() {
             groups.remove(group);
         }
-        locked
+        locked_queues
     }
 
+    /// Creates a lock entry. Returns `None` if its names are too long or the table is full.
     fn new_lock(
         &self,
         group: &str,
@@ -139,24 +146,30 @@ impl RebalanceLockManager {
         client_id: &str,
         now: Duration,
     ) -> Option<QueueLockEntry> {
-        let names = group.len() + client_id.len() + queue.topic.len() + queue.broker_name.len();
-        let memory = (names <= MAX_NAME_BYTES).then(|| self.memory.try_reserve(LOCK_BYTES + names));
+        let name_bytes =
+            group.len() + client_id.len() + queue.topic.len() + queue.broker_name.len();
+        if name_bytes > MAX_NAME_BYTES {
+            return None;
+        }
+
         Some(QueueLockEntry {
-            _memory: memory.flatten()?,
+            _memory: self.memory.try_reserve(LOCK_BYTES + name_bytes)?,
             client_id: client_id.to_owned(),
             renewed_at: now,
         })
     }
 
-    /// Returns whether the log has to get the change.
+    /// Queues a changed lock for the state log. Returns false if this broker does not log locks.
     fn note_change(&self, group: &str, queue: &MessageQueue) -> bool {
-        let mut unlogged = self.locks_pending_state_log.lock();
-        let added = unlogged
-            .as_mut()
-            .map(|all| all.insert((group.to_owned(), queue.clone())));
-        added.is_some()
+        let mut pending = self.locks_pending_state_log.lock();
+        let Some(changed_locks) = pending.as_mut() else {
+            return false;
+        };
+        changed_locks.insert((group.to_owned(), queue.clone()));
+        true
     }
 
+    /// Queues a granted lock for the state log, and counts it as not yet durable.
     fn note_grant(&self, group: &str, queue: &MessageQueue) {
         if self.note_change(group, queue) {
             self.grant_count.fetch_add(1, Ordering::AcqRel);
@@ -174,6 +187,7 @@ impl RebalanceLockManager {
         let Some(locks) = groups.get_mut(group) else {
             return;
         };
+
         for queue in queues {
             if locks
                 .get(queue)
@@ -183,12 +197,14 @@ impl RebalanceLockManager {
                 self.note_change(group, queue);
             }
         }
+
         if locks.is_empty() {
             groups.remove(group);
         }
     }
 
-    /// Whether the group has a lock that has not expired. In 5.x such a group consumes in order.
+    /// Whether the group holds an unexpired lock. RocketMQ 5.x treats such a group as an ordered
+    /// consumer.
     pub fn is_locked(&self, group: &str, now: Duration) -> bool {
         self.locks_by_group
             .lock()
@@ -206,19 +222,20 @@ impl RebalanceLockManager {
         });
     }
 
-    /// A number for [`Self::confirm_grants`], if a new lock may not be safe in the log yet. That
-    /// may be one that its client renews, because its first request has failed.
+    /// Returns the grant count to pass to [`Self::confirm_grants`] if some grant may not be durable
+    /// in the log yet. This can also concern a renewal, if the client's first request for the lock
+    /// failed.
     pub fn unconfirmed_grants(&self) -> Option<u64> {
         let grants = self.grant_count.load(Ordering::Acquire);
         (self.durable_grant_count.load(Ordering::Acquire) < grants).then_some(grants)
     }
 
-    /// Notes that these locks are safe in the log.
+    /// Records that the first `grants` grants are durable in the log.
     pub fn confirm_grants(&self, grants: u64) {
         self.durable_grant_count.fetch_max(grants, Ordering::AcqRel);
     }
 
-    /// Renews all locks, and notes changes from now on.
+    /// Renews all locks, and starts queuing changes for the state log.
     pub(crate) fn begin_logging(&self, now: Duration) {
         let mut groups = self.locks_by_group.lock();
         for lock in groups.values_mut().flat_map(HashMap::values_mut) {
@@ -235,18 +252,19 @@ impl RebalanceLockManager {
         self.locks_pending_state_log
             .lock()
             .as_ref()
-            .is_some_and(|all| !all.is_empty())
+            .is_some_and(|changed_locks| !changed_locks.is_empty())
     }
 
     /// The locks that have changed since the last call.
     pub(crate) fn take_unlogged(&self) -> Vec<QueueLockStateLogRow> {
         let groups = self.locks_by_group.lock();
-        let changed = self
+        let changed_locks = self
             .locks_pending_state_log
             .lock()
             .as_mut()
             .map(std::mem::take);
-        let row = |(group, queue): (String, MessageQueue)| {
+
+        let to_row = |(group, queue): (String, MessageQueue)| {
             let lock = groups.get(&group).and_then(|locks| locks.get(&queue));
             QueueLockStateLogRow {
                 client_id: lock.map(|lock| lock.client_id.clone()),
@@ -254,10 +272,10 @@ impl RebalanceLockManager {
                 queue,
             }
         };
-        changed.into_iter().flatten().map(row).collect()
+        changed_locks.into_iter().flatten().map(to_row).collect()
     }
 
-    /// Takes back [`Self::take_unlogged`], because the log has refused the rows.
+    /// Undoes [`Self::take_unlogged`] after the log has rejected the rows.
     pub(crate) fn restore_unlogged(&self, rows: &[QueueLockStateLogRow]) {
         for row in rows {
             self.note_change(&row.group, &row.queue);
@@ -277,12 +295,13 @@ impl RebalanceLockManager {
         rows
     }
 
-    /// Applies rows of the log. Those of a snapshot replace all locks.
+    /// Applies rows from the state log. The rows of a snapshot replace all existing locks.
     pub(crate) fn apply(&self, rows: Vec<QueueLockStateLogRow>, is_snapshot: bool, now: Duration) {
         let mut groups = self.locks_by_group.lock();
         if is_snapshot {
             groups.clear();
         }
+
         for row in rows {
             let locks = groups.entry(row.group.clone()).or_default();
             locks.remove(&row.queue);

@@ -11,36 +11,37 @@ use remoting::RemotingClient;
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-/// Limit of the wait for a name server. Clients give up after 3 s.
+/// The timeout for name server requests. Clients give up after 3 s.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// A route is asked for again after this time.
+/// How long a cached route stays fresh.
 const ROUTE_TTL: Duration = Duration::from_secs(5);
-/// After a change of the master, the name servers know the new one within this time.
+/// How long the name servers may take to learn of a new master.
 const REGISTRATION_TIME: Duration = Duration::from_secs(2);
-/// Limit of remembered routes.
+/// The maximum number of cached routes.
 const MAX_ROUTES: usize = 10_000;
 
-/// The gRPC ports that brokers have registered, by their addresses.
+/// The gRPC ports that brokers have registered, keyed by broker address.
 type GrpcPortsByBrokerAddress = Arc<BTreeMap<String, u16>>;
 
-/// A route, and when it was asked for.
+/// A cached route and the time at which it was fetched.
 type CachedTopicRoute = (Instant, (Arc<TopicRouteData>, GrpcPortsByBrokerAddress));
 
-/// Addresses of brokers for clients outside, by [`protocol::constants::external_address_key`].
+/// The broker addresses for external clients, keyed by
+/// [`protocol::constants::external_address_key`].
 type ExternalBrokerAddressMap = Arc<BTreeMap<String, String>>;
 
-/// Routes of topics, which the broker asks the name servers for on behalf of clients.
+/// A cache of topic routes, which the broker fetches from the name servers on behalf of clients.
 pub struct TopicRouteCache {
     client: RemotingClient,
     namesrv_addresses: Mutex<String>,
     by_topic: Mutex<HashMap<Box<str>, CachedTopicRoute>>,
-    /// Routes that were asked for before this time are used only if no name server answers.
+    /// Routes fetched before this time are stale: they are used only if no name server responds.
     stale_before: Mutex<Instant>,
     external_addresses: Mutex<Option<(Instant, ExternalBrokerAddressMap)>>,
 }
 
 impl TopicRouteCache {
-    /// Uses the connections of this client.
+    /// Creates an empty cache that reaches `name_servers` through the connections of `client`.
     pub fn new(client: RemotingClient, name_servers: &str) -> Self {
         Self {
             client,
@@ -57,24 +58,26 @@ impl TopicRouteCache {
             .with_timeout(TIMEOUT)
     }
 
-    /// Asks these name servers from now on, also for the routes that are known.
+    /// Switches to other name servers, and marks the cached routes as stale.
     pub fn set_name_servers(&self, name_servers: &str) {
         name_servers.clone_into(&mut self.namesrv_addresses.lock());
         self.invalidate();
     }
 
-    /// Notes that this broker's group has another master, or none.
+    /// Marks the cached routes as stale, for example because this broker's group has changed or
+    /// lost its master. Routes fetched within the next `REGISTRATION_TIME` are stale, too.
     pub fn invalidate(&self) {
         *self.stale_before.lock() = Instant::now() + REGISTRATION_TIME;
     }
 
-    /// The brokers and queues of a topic; `None` if there is no such topic. If no name server
-    /// answers, the last known route is returned.
+    /// Returns the brokers and queues of a topic, or `None` if the topic does not exist. If no name
+    /// server responds, the last known route is returned.
     pub async fn topic_route(&self, topic: &str) -> Option<Arc<TopicRouteData>> {
         Some(self.grpc_route(topic).await?.0)
     }
 
-    /// The same with the gRPC ports of these brokers. Apache's name servers know none.
+    /// Like [`Self::topic_route`], but also returns the brokers' gRPC ports. Apache's name servers
+    /// do not report any.
     pub async fn grpc_route(
         &self,
         topic: &str,
@@ -82,26 +85,28 @@ impl TopicRouteCache {
         self.recent_route(topic, ROUTE_TTL).await
     }
 
-    /// The same, but the name servers are asked again if their last answer is older than `max_age`.
+    /// Like [`Self::grpc_route`], but refetches the route if the cached one is older than
+    /// `max_age`.
     pub async fn recent_route(
         &self,
         topic: &str,
         max_age: Duration,
     ) -> Option<(Arc<TopicRouteData>, GrpcPortsByBrokerAddress)> {
-        let known = self.by_topic.lock().get(topic).cloned();
-        if let Some((asked, route)) = &known
-            && asked.elapsed() < max_age
-            && *asked >= *self.stale_before.lock()
+        let cached = self.by_topic.lock().get(topic).cloned();
+        if let Some((fetched_at, route)) = &cached
+            && fetched_at.elapsed() < max_age
+            && *fetched_at >= *self.stale_before.lock()
         {
             return Some(route.clone());
         }
+
         match self.fetch(topic).await {
             Ok(Some(route)) => {
-                let mut known = self.by_topic.lock();
-                if known.len() >= MAX_ROUTES {
-                    known.clear();
+                let mut routes = self.by_topic.lock();
+                if routes.len() >= MAX_ROUTES {
+                    routes.clear();
                 }
-                known.insert(topic.into(), (Instant::now(), route.clone()));
+                routes.insert(topic.into(), (Instant::now(), route.clone()));
                 Some(route)
             }
             Ok(None) => {
@@ -109,12 +114,13 @@ impl TopicRouteCache {
                 None
             }
             Err(error) => {
-                tracing::debug!(topic, %error, "no name server has told the route");
-                known.map(|(_, route)| route)
+                tracing::debug!(topic, %error, "no name server returned the route");
+                cached.map(|(_, route)| route)
             }
         }
     }
 
+    /// Fetches a route from the name servers. Returns `None` if the topic does not exist.
     async fn fetch(
         &self,
         topic: &str,
@@ -128,8 +134,11 @@ impl TopicRouteCache {
             Err(error) if error.code() == Some(response_code::TOPIC_NOT_EXIST) => return Ok(None),
             Err(error) => return Err(error),
         };
+
         let route = json::from_slice(&response.body)
             .map_err(|source| AdminError::Body { address, source })?;
+
+        // The response's ext fields map broker addresses to gRPC ports.
         let ports = response
             .ext_fields
             .iter()
@@ -137,15 +146,16 @@ impl TopicRouteCache {
         Ok(Some((Arc::new(route), Arc::new(ports.collect()))))
     }
 
-    /// The addresses that clients outside of the brokers' network use instead of those in routes.
-    /// If no name server answers, the last known ones are returned.
+    /// The addresses that clients outside the brokers' network use in place of those in routes. If
+    /// no name server responds, the last known addresses are returned.
     pub async fn external_addresses(&self) -> ExternalBrokerAddressMap {
-        let known = self.external_addresses.lock().clone();
-        if let Some((asked, addresses)) = &known
-            && asked.elapsed() < ROUTE_TTL
+        let cached = self.external_addresses.lock().clone();
+        if let Some((fetched_at, addresses)) = &cached
+            && fetched_at.elapsed() < ROUTE_TTL
         {
             return Arc::clone(addresses);
         }
+
         match self.admin().kv_list(EXTERNAL_ADDRESSES).await {
             Ok(addresses) => {
                 let addresses = Arc::new(addresses);
@@ -153,8 +163,8 @@ impl TopicRouteCache {
                 addresses
             }
             Err(error) => {
-                tracing::debug!(%error, "no name server has told the addresses for clients outside");
-                known.map(|(_, addresses)| addresses).unwrap_or_default()
+                tracing::debug!(%error, "no name server returned the addresses for external clients");
+                cached.map(|(_, addresses)| addresses).unwrap_or_default()
             }
         }
     }

@@ -1,7 +1,7 @@
-//! The last step for delayed messages and timer messages: they are stored in their real topics.
+//! The final step for delayed and timer messages: storing them in their real topics.
 //!
-//! A master stores them in its own log, in one append with the state record that says so. A slave
-//! that acts for its master sends them to other masters of the cluster.
+//! A master stores them in its own log, in the same append as the state record of their delivery. A
+//! slave that is acting for its master sends them to other masters in the cluster.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use crate::node::stats::BrokerStatsManager;
 use crate::state_log::{DelayLevelAndTimerProgress, StateLog};
 use crate::stored_message::{copy_of, text_property};
 
-/// Limit of messages that are read and delivered at once.
+/// The maximum number of messages read and delivered in one batch.
 pub(super) const BATCH_MESSAGES: usize = 1024;
-/// Limit of bytes that are delivered at once; far below the size of the tail ring.
+/// The maximum size of a delivery batch. It is far below the size of the tail ring.
 pub(super) const BATCH_BYTES: usize = 1024 * 1024;
-/// Pause after a message could not be stored (upstream `DELAY_FOR_A_PERIOD`).
+/// The retry delay after a message could not be stored (upstream `DELAY_FOR_A_PERIOD`).
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(10_000);
-/// The same if the log was only busy.
+/// The retry delay when the log was merely busy.
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// Properties that would delay a message again on the broker that it is sent to, or that belong to
-/// the place where it waited.
+/// The properties to remove before a message is sent to another master. They would delay it again
+/// there, or only apply to the queue in which it waited.
 const DELAY_PROPERTIES: &[&str] = &[
     "DELAY",
     "TIMER_DELAY_SEC",
@@ -49,12 +49,12 @@ pub enum DueMessageDestination {
 
 /// Sends messages to other masters of the cluster.
 pub trait EscapeBridge: Send + Sync {
-    /// Sends the messages and blocks until each has an outcome: it is stored, or the reason why no
-    /// master has stored it.
+    /// Sends the messages and blocks until each has an outcome: either it is stored, or an error
+    /// says why no master stored it.
     fn send(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), EscapeError>>;
 }
 
-/// Why no other master has stored a message. If several were tried, this is about the last one.
+/// Why no other master stored a message. If several masters were tried, this is the last error.
 #[derive(Debug, thiserror::Error)]
 pub enum EscapeError {
     #[error("the route of {topic}: {error}")]
@@ -84,15 +84,15 @@ pub enum EscapeError {
 /// A message for another master.
 #[derive(Clone, Debug)]
 pub struct EscapeMessage<'a> {
-    /// Its topic there.
+    /// The destination topic.
     pub topic: &'a str,
-    /// Its queue here. The other master may have fewer.
+    /// The message's queue id on this broker. The other master may have fewer queues.
     pub queue_id: i32,
-    /// Whether it is a half message of a transaction.
+    /// Whether the message is the half message of a transaction.
     pub is_half_message: bool,
-    /// Its record in the log of this broker.
+    /// The message's record in this broker's log.
     pub record: MessageRecordView<'a>,
-    /// Its properties there.
+    /// The encoded properties to send with the message.
     pub properties: Vec<u8>,
 }
 
@@ -148,7 +148,8 @@ impl From<PutError> for DueMessageDeliveryError {
     }
 }
 
-/// The number of these records that fit into one batch, at least one.
+/// How many records, given their `sizes`, fit into one batch. The first always fits, however large
+/// it is.
 pub(super) fn batch_len(sizes: impl Iterator<Item = u32>) -> usize {
     let mut bytes = 0;
     let mut count = 0;
@@ -162,7 +163,7 @@ pub(super) fn batch_len(sizes: impl Iterator<Item = u32>) -> usize {
     count
 }
 
-/// A message that will be stored.
+/// A due message, prepared for storing in its destination queue.
 pub(super) struct DueDelayedMessage<'a> {
     topic: &'a str,
     queue_id: i32,
@@ -171,10 +172,11 @@ pub(super) struct DueDelayedMessage<'a> {
 }
 
 impl<'a> DueDelayedMessage<'a> {
-    /// The same message of a delay level, to wait as a timer message with this `TIMER_OUT_MS`.
+    /// Converts a delay-level message to a timer message whose `TIMER_OUT_MS` is `slot_ms`.
     pub(super) fn into_timer_message(mut self, slot_ms: i64) -> Self {
         let properties = self.properties.to_mut();
-        // Apache's broker would delay it again. A retry may have the others from its first wait.
+        // `DELAY` would make Apache's broker delay the message again. A retried message may still
+        // have the other two properties from its first delay.
         for name in ["DELAY", store::TIMER_ROLLED_FROM, store::TIMER_DEL_UNIQKEY] {
             remove_property(properties, name);
         }
@@ -183,6 +185,7 @@ impl<'a> DueDelayedMessage<'a> {
             store::TIMER_OUT_MS,
             slot_ms.to_string().as_bytes(),
         );
+
         Self {
             topic: store::TIMER_TOPIC,
             queue_id: 0,
@@ -190,6 +193,7 @@ impl<'a> DueDelayedMessage<'a> {
         }
     }
 
+    /// Prepares the message for sending to another master.
     fn outgoing(&self) -> EscapeMessage<'a> {
         let mut properties = self.properties.to_vec();
         for name in DELAY_PROPERTIES {
@@ -215,7 +219,7 @@ pub struct DueMessageDeliverer {
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
     state_log: Arc<StateLog>,
-    /// End of the last segment whose deletion has waited for all messages of this delivery.
+    /// The end of the last segment whose deletion had to wait for all messages of this deliverer.
     retention_wait_end_phy_offset: AtomicU64,
 }
 
@@ -235,17 +239,19 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Notes that the segment that ends here cannot be deleted while any delivery is held up.
+    /// Records that the segment ending at `segment_end` cannot be deleted while any delivery is
+    /// stalled.
     pub(super) fn blocks_retention(&self, segment_end: u64) {
         self.retention_wait_end_phy_offset
             .store(segment_end, Ordering::Relaxed);
     }
 
-    /// On a full disk, a batch may use the whole reserve only if it helps to free the oldest
-    /// segment.
+    /// The append priority of the batch that starts with `first`. On a full disk, a batch may use
+    /// the whole reserve only if it helps to free the oldest segment.
     fn priority(&self, first: &DueDelayedMessage<'_>) -> AppendPriorityOnFullDisk {
         let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
-        if first.record.physical_offset.unsigned_abs() < oldest_end
+        let is_in_oldest_segment = first.record.physical_offset.unsigned_abs() < oldest_end;
+        if is_in_oldest_segment
             || self.retention_wait_end_phy_offset.load(Ordering::Relaxed) == oldest_end
         {
             AppendPriorityOnFullDisk::Essential
@@ -254,12 +260,13 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Notes progress that no delivery has brought into the log.
+    /// Records progress that was not written to the log together with a delivery.
     pub(super) fn note_progress(&self, progress: &DelayLevelAndTimerProgress) {
         self.state_log.note_progress(progress);
     }
 
-    /// Whether [`Self::is_of_deleted_topic`] can be true.
+    /// Whether any topic deletions are recorded. If not, [`Self::is_of_deleted_topic`] is always
+    /// false.
     pub(super) fn has_deletions(&self) -> bool {
         self.state_log.has_deletions()
     }
@@ -271,8 +278,8 @@ impl DueMessageDeliverer {
             .is_ok_and(|topic| self.state_log.is_deleted(topic, record.physical_offset))
     }
 
-    /// Prepares a record for its real topic and queue. None if it has none any more, or is there
-    /// already.
+    /// Prepares a record for delivery to its real topic and queue. Returns `None` if that topic is
+    /// invalid or was deleted, or if the record has already been delivered.
     pub(super) fn restore<'a>(
         &self,
         record: MessageRecordView<'a>,
@@ -280,12 +287,14 @@ impl DueMessageDeliverer {
     ) -> Option<DueDelayedMessage<'a>> {
         let text = |name| text_property(&record, name);
         let topic = text(property::REAL_TOPIC);
-        // The topic's name is used for a directory, so it is checked again here.
-        // Upstream drops delayed half messages, too (`messageTimeup`).
+
+        // Revalidate the topic name, because it becomes a directory name. Upstream also drops
+        // delayed half messages (`messageTimeup`).
         if topic == TRANS_HALF_TOPIC || validate_name(topic).is_err() {
             tracing::error!(topic, "a delayed message has no topic to go to; dropped");
             return None;
         }
+
         let queue_id = match text(property::REAL_QID).parse::<i32>() {
             Ok(queue_id) => queue_id.max(0),
             Err(error) => {
@@ -293,9 +302,12 @@ impl DueMessageDeliverer {
                 0
             }
         };
+
         let is_delivered = self.state_log.is_delivered(record.physical_offset);
-        (!is_delivered && !self.is_of_deleted_topic(&record))
-            .then(|| Self::message(topic, queue_id, record, properties))
+        if is_delivered || self.is_of_deleted_topic(&record) {
+            return None;
+        }
+        Some(Self::message(topic, queue_id, record, properties))
     }
 
     /// Prepares a record for the given queue.
@@ -313,8 +325,8 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Delivers the messages. Returns the end of the last one in the log, or 0 if they are not in
-    /// this log. `progress` includes them.
+    /// Delivers the messages to `target`. `progress` must already include them. Returns the log
+    /// position at which the last message ends, or 0 if they were not stored in this log.
     pub(super) fn deliver(
         &self,
         messages: &[DueDelayedMessage<'_>],
@@ -329,26 +341,33 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Messages that were stored before one of their batch failed are not sent again.
+    /// Sends the messages to other masters. When a partly failed batch is retried, the messages
+    /// that were already stored are not sent again.
     fn send(
         &self,
         messages: &[DueDelayedMessage<'_>],
         others: &dyn EscapeBridge,
     ) -> Result<(), DueMessageDeliveryError> {
-        let position =
-            |message: &DueDelayedMessage<'_>| message.record.physical_offset.unsigned_abs();
-        let batch = Vec::from_iter(messages.iter().map(position));
-        let escaped = self.state_log.escaped();
-        let missing = || EscapeError::MissingOutcome;
-        let sent = escaped.send_rest(&batch, missing, |unsent| {
-            others.send(&Vec::from_iter(
-                unsent.iter().map(|at| messages[*at].outgoing()),
-            ))
-        });
-        sent.map_err(DueMessageDeliveryError::Escape)
+        let phy_offsets: Vec<u64> = messages
+            .iter()
+            .map(|message| message.record.physical_offset.unsigned_abs())
+            .collect();
+        let missing_outcome = || EscapeError::MissingOutcome;
+
+        self.state_log
+            .escaped()
+            .send_rest(&phy_offsets, missing_outcome, |unsent_indexes| {
+                let outgoing: Vec<_> = unsent_indexes
+                    .iter()
+                    .map(|index| messages[*index].outgoing())
+                    .collect();
+                others.send(&outgoing)
+            })
+            .map_err(DueMessageDeliveryError::Escape)
     }
 
-    /// Appends the messages to this log. Returns the end of the last one, or 0 without any.
+    /// Appends the messages to this broker's log. Returns the position at which the last one ends,
+    /// or 0 if none was stored.
     pub(super) fn store(
         &self,
         messages: &[DueDelayedMessage<'_>],
@@ -356,14 +375,15 @@ impl DueMessageDeliverer {
     ) -> Result<u64, DueMessageDeliveryError> {
         match self.append(messages, progress) {
             Err(DueMessageDeliveryError::Unusable(_)) => {}
-            done => return done,
+            result => return result,
         }
-        // One of the messages can never be stored. They are tried one by one, so that the others
-        // are delivered. The caller notes the progress afterwards.
+
+        // One of the messages can never be stored. Append them one by one, so that the others are
+        // still delivered. The caller records the progress afterwards.
         let mut end = 0;
         for message in messages {
             match self.append(std::slice::from_ref(message), None) {
-                Ok(reached) => end = end.max(reached),
+                Ok(message_end) => end = end.max(message_end),
                 Err(DueMessageDeliveryError::Unusable(reason)) => {
                     tracing::error!(
                         topic = message.topic,
@@ -377,6 +397,8 @@ impl DueMessageDeliverer {
         Ok(end)
     }
 
+    /// Appends the messages in one batch, together with `progress` if it is given. Returns the
+    /// position at which the batch ends, or 0 if it is empty.
     fn append(
         &self,
         messages: &[DueDelayedMessage<'_>],
@@ -385,14 +407,15 @@ impl DueMessageDeliverer {
         if messages.is_empty() {
             return Ok(0);
         }
-        let queue = |message: &DueDelayedMessage<'_>| {
+
+        let open_queue = |message: &DueDelayedMessage<'_>| {
             let topic = self.topics.get(message.topic);
             let queue_id = topic.map_or(message.queue_id, |t| t.queue_now(message.queue_id));
             self.store.queue(message.topic, queue_id)
         };
         let queues = messages
             .iter()
-            .map(queue)
+            .map(open_queue)
             .collect::<Result<Vec<_>, _>>()
             .map_err(DueMessageDeliveryError::OpenQueue)?;
         let puts: Vec<PutMessage<'_>> = messages
@@ -400,6 +423,7 @@ impl DueMessageDeliverer {
             .zip(&queues)
             .map(|(message, queue)| message.put(queue))
             .collect();
+
         let priority = self.priority(&messages[0]);
         let appended = match progress {
             Some(progress) => {
@@ -411,18 +435,16 @@ impl DueMessageDeliverer {
             None => self.store.append_with(priority, &puts)?,
         };
         self.store.drive();
+
+        // Update the statistics once per run of messages with the same topic.
         let stored: Vec<_> = messages.iter().zip(&appended.records).collect();
-        let of_same_topic = |a: &(&DueDelayedMessage<'_>, _), b: &(&DueDelayedMessage<'_>, _)| {
-            a.0.topic == b.0.topic
-        };
-        for stored in stored.chunk_by(of_same_topic) {
-            let topic = self.stats.topic(stored[0].0.topic);
-            let bytes = stored
-                .iter()
-                .map(|(_, record)| u64::from(record.size))
-                .sum();
-            self.stats.put(&topic, stored.len() as u64, bytes);
+        for run in stored.chunk_by(|(a, _), (b, _)| a.topic == b.topic) {
+            let (first_message, _) = run[0];
+            let topic_stats = self.stats.topic(first_message.topic);
+            let bytes = run.iter().map(|(_, record)| u64::from(record.size)).sum();
+            self.stats.put(&topic_stats, run.len() as u64, bytes);
         }
+
         Ok(appended.end_phy_offset)
     }
 }

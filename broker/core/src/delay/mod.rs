@@ -1,4 +1,4 @@
-//! Messages that are delivered later: by delay level, or at a time of their own.
+//! Messages that are delivered later, either after a delay level or at a specific time.
 
 pub mod delivery;
 pub mod schedule;

@@ -1,19 +1,20 @@
 //! Delivers delayed messages: moves them from SCHEDULE_TOPIC_XXXX to their real topics when they
 //! are due.
 //!
-//! Each delay level is a queue whose messages are due in their order, so only the first message of
-//! each level has to be checked. One thread sleeps until the next one is due, or until a delayed
-//! message arrives. While messages are waiting, it also checks the clock once a second, because the
-//! clock may be changed.
+//! Each delay level is a queue whose messages become due in order, so only the first message of
+//! each level has to be checked. One thread sleeps until the next message is due, or until a
+//! delayed message arrives. While messages are waiting, the thread also wakes once a second,
+//! because the wall clock may be changed.
 //!
 //! Only a master delivers, or a slave that acts for its master ([`DueMessageDestination`]).
 //!
-//! A level is a queue, so its messages cannot be copied to the end of the log. When their segment
-//! must be deleted before they are due, they become timer messages.
+//! Because a level is ordered, its messages cannot be copied to the end of the log. When their
+//! segment must be deleted before they are due, they become timer messages.
 //!
-//! Each batch is appended together with the offset behind it ([`crate::state_log`]), from which the
-//! next master continues. `config/delayOffset.json` is for Apache's broker, and for a state that
-//! does not follow from the log. It gets only offsets whose messages are on disk.
+//! Each batch is appended together with the queue offset that follows it ([`crate::state_log`]),
+//! from which the next master continues. `config/delayOffset.json` exists for Apache's broker, and
+//! for when the state cannot be derived from the log. It only receives offsets whose delivered
+//! messages are on disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -39,13 +40,13 @@ use crate::metadata::topic::SCHEDULE_TOPIC;
 use crate::service::{CLOCK_CHECK_INTERVAL, Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use crate::state_log::DelayLevelAndTimerProgress;
 
-/// Smaller differences are not corrected. A message may be slightly newer than the last reading of
-/// the clock.
+/// A due time that is too late by at most this much is not treated as a clock rollback, because a
+/// message may be slightly newer than the last clock reading.
 const SMALL_STEP_MS: i64 = 1_000;
-/// How long a stop or retention waits until delivered messages are on disk. After that, the older
-/// offsets or the segment are kept.
+/// How long shutdown or retention waits for delivered messages to be flushed. On a timeout,
+/// shutdown keeps the older offsets, and retention keeps the segment.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval in which a checkpoint that waits for the log is looked at.
+/// The polling interval while a checkpoint waits for the log to be flushed.
 const CHECKPOINT_POLL_MS: i64 = 50;
 
 /// The delays of the levels, beginning with level 1.
@@ -61,7 +62,7 @@ impl DelayLevels {
         i32::try_from(self.0.len()).unwrap_or(i32::MAX)
     }
 
-    /// The level of a message with this DELAY; `None` if it is not delayed.
+    /// The level of a message whose `DELAY` property is `delay`, or `None` if it is not delayed.
     pub fn level(&self, delay: i32) -> Option<i32> {
         (delay > 0 && !self.0.is_empty()).then(|| delay.min(self.max()))
     }
@@ -90,10 +91,10 @@ pub fn queue_of_level(level: i32) -> i32 {
 
 type QueueOffsetsByDelayLevel = BTreeMap<i32, i64>;
 
-/// The messages of a delay level that are not delivered yet.
+/// The undelivered messages of a delay level.
 pub struct DelayLevelBacklogStats {
     pub level: i32,
-    /// The queue offset of the first one.
+    /// The queue offset of the first undelivered message.
     pub next_queue_offset: i64,
     pub message_count: i64,
 }
@@ -106,40 +107,41 @@ pub struct ScheduleMessageService {
     offset_file_path: PathBuf,
     persist_interval: Duration,
     levels: DelayLevels,
-    /// `timerPrecisionMs`; `None` if there are no timer messages.
+    /// `timerPrecisionMs`, or `None` if timer messages are disabled.
     timer_precision_ms: Option<i64>,
-    /// Messages below this position become timer messages.
+    /// Messages below this log position are converted to timer messages, so that retention can
+    /// delete their segment.
     expiring_below_phy_offset: AtomicU64,
-    progress: Mutex<AllDelayLevelsProgress>,
+    progress: Mutex<DelayProgress>,
     signal: Arc<ServiceWakeupSignal>,
 }
 
 #[derive(Debug, Default)]
-struct AllDelayLevelsProgress {
+struct DelayProgress {
     offsets: QueueOffsetsByDelayLevel,
-    /// The offsets up to which delivered messages are visible to consumers. In a dledger group the
-    /// others may still be lost.
+    /// The offsets up to which delivered messages are visible to consumers. In a dledger group,
+    /// later deliveries may still be lost.
     confirmed_offsets: QueueOffsetsByDelayLevel,
-    /// Delivered messages that are not visible yet: end in the log, level, offset.
+    /// Deliveries that are not visible yet, as `(end position in the log, level, queue offset)`.
     unconfirmed_deliveries: VecDeque<(u64, i32, i64)>,
-    /// Incremented when the offsets are replaced. A delivery that began before must not change
-    /// them.
+    /// Incremented whenever the offsets are replaced. A delivery that began in an earlier
+    /// generation must not update them.
     generation: u64,
     version: DataVersion,
-    /// End of the last delivered message in the log.
+    /// The log position at which the last delivered message ends.
     delivered_end_phy_offset: u64,
     dirty: bool,
-    /// The offsets come from the state log and are not in the file yet.
+    /// Whether the offsets came from the state log and have not been saved to the file yet.
     is_only_in_state_log: bool,
-    /// Content for the file, which is saved once the log is on disk up to this position. It is
-    /// fixed beforehand, because under steady traffic the newest delivery is never on disk.
+    /// A log position, and the file content to save once the log is flushed up to it. The content
+    /// is fixed in advance, because under steady traffic the newest delivery is never on disk.
     pending_checkpoint: Option<(u64, String)>,
 }
 
 struct ScheduleMessageWorker {
     schedule: Arc<ScheduleMessageService>,
     destination: DueMessageDestination,
-    state: ScheduleMessageWorkerState,
+    state: WorkerState,
 }
 
 impl Service for ScheduleMessageWorker {
@@ -156,35 +158,37 @@ impl Service for ScheduleMessageWorker {
     }
 }
 
-/// What the thread keeps between two calls of [`ScheduleMessageService::step`].
+/// The state that the worker keeps between calls of [`ScheduleMessageService::step`].
 #[derive(Debug, Default)]
-struct ScheduleMessageWorkerState {
-    /// While the clock is in a level's range, its first message is not due, or the level pauses
-    /// after a failure.
+struct WorkerState {
+    /// The wall-clock period during which each level is skipped, because its first message is not
+    /// due or because it is backing off after a failure.
     idle_period_by_level: BTreeMap<i32, Range<i64>>,
     clock_rollbacks: BTreeMap<i32, DelayLevelClockRollback>,
     /// When the next checkpoint is taken, on the monotonic clock.
     next_persist_at: Option<Duration>,
-    /// [`ScheduleMessageService::expiring_below_phy_offset`] in the last round.
+    /// The value of [`ScheduleMessageService::expiring_below_phy_offset`] in the previous step.
     expiring_below_phy_offset: u64,
 }
 
-/// A message that leaves its level.
+/// A message that is about to leave its delay level, for delivery or to become a timer message.
 struct DelayedMessageRef {
-    /// Its position in the log and its size.
+    /// The message's log position and size.
     phy_offset_and_size: (u64, u32),
-    /// `TIMER_OUT_MS`, if it is not due yet.
+    /// The `TIMER_OUT_MS` with which the message becomes a timer message, or `None` if it is due.
     timer_due_ms: Option<i64>,
 }
 
-/// A level has messages that are due later than its whole delay from now. So the clock was set back
-/// after they were sent. It is unknown how long they still have to wait, but it is at most the
-/// delay.
+/// A clock rollback detected in a delay level.
+///
+/// If messages are due more than the level's whole delay from now, the clock was set back after
+/// they were sent. Their remaining wait is unknown, but is at most the delay.
 #[derive(Debug, Clone, Copy)]
 struct DelayLevelClockRollback {
-    /// Messages from this offset on were sent after the change of the clock.
+    /// Messages from this queue offset on were sent after the rollback.
     end_queue_offset: i64,
-    /// Latest time, on the monotonic clock, at which the messages before are due.
+    /// The latest time, on the monotonic clock, at which the messages before `end_queue_offset` are
+    /// due.
     latest_due_at: Duration,
 }
 
@@ -199,6 +203,7 @@ impl ScheduleMessageService {
         persist_interval_ms: i64,
     ) -> Result<Self, config_file::ConfigFileError> {
         let wrapper: DelayOffsetSerializeWrapper = config_file::read(&path)?.unwrap_or_default();
+
         Ok(Self {
             deliverer,
             store,
@@ -209,18 +214,18 @@ impl ScheduleMessageService {
             levels,
             timer_precision_ms: None,
             expiring_below_phy_offset: AtomicU64::new(0),
-            progress: Mutex::new(AllDelayLevelsProgress {
+            progress: Mutex::new(DelayProgress {
                 confirmed_offsets: wrapper.offset_table.clone(),
                 offsets: wrapper.offset_table,
                 version: wrapper.data_version.unwrap_or_default(),
-                ..AllDelayLevelsProgress::default()
+                ..DelayProgress::default()
             }),
             signal: Arc::default(),
         })
     }
 
-    /// Lets messages become timer messages with this `timerPrecisionMs`. Otherwise they keep their
-    /// segment until they are due.
+    /// Allows delayed messages to be converted to timer messages with this `timerPrecisionMs`. With
+    /// `None`, they prevent the deletion of their segment until they are due.
     pub fn with_timers(self, precision_ms: Option<i64>) -> Self {
         Self {
             timer_precision_ms: precision_ms,
@@ -228,14 +233,17 @@ impl ScheduleMessageService {
         }
     }
 
-    /// Moves offsets that are outside of their queues back into them. This happens if the log was
-    /// removed, cut or replaced, or if the table came from another broker. Call this before a
-    /// master accepts its first message; otherwise that message could count as delivered.
+    /// Clamps each level's offset to the bounds of its queue.
+    ///
+    /// An offset can be out of bounds if the log was removed, truncated or replaced, or if the
+    /// table came from another broker. Call this before a master accepts its first message;
+    /// otherwise that message could be considered delivered.
     pub fn correct_offsets(&self) {
         let (offsets, generation) = {
-            let delivered = self.progress.lock();
-            (delivered.offsets.clone(), delivered.generation)
+            let progress = self.progress.lock();
+            (progress.offsets.clone(), progress.generation)
         };
+
         for (level, offset) in offsets {
             let queue = self.store.find_queue(SCHEDULE_TOPIC, queue_of_level(level));
             let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
@@ -243,7 +251,8 @@ impl ScheduleMessageService {
         }
     }
 
-    /// Returns the offset in the queue at which delivery continues.
+    /// Clamps `offset` to the queue bounds `min..=end`, and returns the offset at which delivery
+    /// continues.
     fn correct(&self, level: i32, offset: i64, (min, end): (i64, i64), generation: u64) -> i64 {
         let corrected = offset.min(end).max(min);
         if corrected != offset {
@@ -258,16 +267,17 @@ impl ScheduleMessageService {
         corrected
     }
 
-    /// The service that delivers to this destination, and saves the offsets when it stops.
+    /// Returns the service that delivers to `destination`, and that saves the offsets when it
+    /// stops.
     pub fn service(self: &Arc<Self>, destination: DueMessageDestination) -> impl Service + use<> {
         ScheduleMessageWorker {
             schedule: Arc::clone(self),
             destination,
-            state: ScheduleMessageWorkerState::default(),
+            state: WorkerState::default(),
         }
     }
 
-    /// Saves the offsets when their messages are on disk. Blocks.
+    /// Waits until the delivered messages are flushed, then saves the offsets. Blocks.
     pub fn persist(&self) {
         let end = self.progress.lock().delivered_end_phy_offset;
         if self.store.flushed_offset() >= end || self.store.wait_flushed(end, FLUSH_TIMEOUT) {
@@ -286,30 +296,34 @@ impl ScheduleMessageService {
         }
     }
 
-    /// Whether retention may delete the oldest part of the log, which ends here: its messages are
-    /// delivered, and these copies are on disk. If not, the thread is asked to move them. Blocks.
+    /// Whether retention may delete the log below `log_end`: all its delayed messages are
+    /// delivered, and the delivered copies are flushed. If some still wait, the worker is asked to
+    /// move them. Blocks.
     pub fn can_release(&self, log_end: u64) -> bool {
-        let (readable, end) = {
-            let mut delivered = self.progress.lock();
-            delivered.mark_visible(self.store.confirm_offset());
+        let (confirmed_offsets, delivered_end) = {
+            let mut progress = self.progress.lock();
+            progress.mark_visible(self.store.confirm_offset());
             (
-                delivered.confirmed_offsets.clone(),
-                delivered.delivered_end_phy_offset,
+                progress.confirmed_offsets.clone(),
+                progress.delivered_end_phy_offset,
             )
         };
-        let bytes: Result<usize, ReadError> = (1..=self.levels.max())
+
+        let pending_bytes: Result<usize, ReadError> = (1..=self.levels.max())
             .map(|level| {
-                let offset = readable.get(&level).copied().unwrap_or(0);
+                let offset = confirmed_offsets.get(&level).copied().unwrap_or(0);
                 self.pending_bytes(level, offset, log_end)
             })
             .sum();
-        let Ok(bytes) = bytes else {
+        let Ok(bytes) = pending_bytes else {
             return false;
         };
         if bytes == 0 {
-            return self.store.wait_flushed(end, FLUSH_TIMEOUT);
+            return self.store.wait_flushed(delivered_end, FLUSH_TIMEOUT);
         }
-        // A part of the copies would free nothing, and take the room that consumers need.
+
+        // Move the messages only if all of them fit. Copying just some would free nothing, and
+        // would use up the space that consumers need.
         let priority = AppendPriorityOnFullDisk::Essential;
         if self.store.check_writable(priority, || bytes).is_ok() {
             self.expiring_below_phy_offset
@@ -319,24 +333,26 @@ impl ScheduleMessageService {
         false
     }
 
-    /// Size of the messages of a level from this offset on that lie below `log_end`.
+    /// The total size of a level's messages from queue offset `offset` on that lie below `log_end`.
     fn pending_bytes(&self, level: i32, offset: i64, log_end: u64) -> Result<usize, ReadError> {
         let queue_id = queue_of_level(level);
         let mut offset = offset.max(self.store.min_offset(SCHEDULE_TOPIC, queue_id));
         let mut bytes = 0;
+
         loop {
             let store = &self.store;
-            let mut units =
+            let mut entries =
                 store.query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES)?;
-            units.retain(|(position, ..)| position.unsigned_abs() < log_end);
-            if units.is_empty() {
+            entries.retain(|(position, ..)| position.unsigned_abs() < log_end);
+            if entries.is_empty() {
                 return Ok(bytes);
             }
-            let sizes = units
+
+            let sizes = entries
                 .iter()
                 .map(|(_, size, _)| size.unsigned_abs() as usize);
             bytes += sizes.sum::<usize>();
-            offset += units.len() as i64;
+            offset += entries.len() as i64;
         }
     }
 
@@ -344,11 +360,12 @@ impl ScheduleMessageService {
         &self.levels
     }
 
-    /// The response to GET_ALL_DELAY_OFFSET (45), and the content of the file.
+    /// Encodes the offsets as the response to GET_ALL_DELAY_OFFSET (45), which is also the file
+    /// format.
     pub fn encode_for_slaves(&self) -> String {
-        let mut delivered = self.progress.lock();
-        delivered.mark_visible(self.store.confirm_offset());
-        delivered.encode()
+        let mut progress = self.progress.lock();
+        progress.mark_visible(self.store.confirm_offset());
+        progress.encode()
     }
 
     /// The offsets of all levels.
@@ -356,52 +373,56 @@ impl ScheduleMessageService {
         DelayLevelAndTimerProgress::of_levels(self.progress.lock().offsets.clone())
     }
 
-    /// Replaces the table by that of the state log.
+    /// Replaces the offsets with those from the state log.
     pub fn apply_logged(&self, offsets: &QueueOffsetsByDelayLevel) {
-        let mut delivered = self.progress.lock();
-        if delivered.offsets != *offsets || delivered.confirmed_offsets != *offsets {
-            delivered.replace(offsets.clone());
-            delivered.is_only_in_state_log = true;
+        let mut progress = self.progress.lock();
+        if progress.offsets != *offsets || progress.confirmed_offsets != *offsets {
+            progress.replace(offsets.clone());
+            progress.is_only_in_state_log = true;
         }
     }
 
     /// Saves what [`Self::apply_logged`] has changed.
     pub fn persist_logged(&self) {
-        let mut delivered = self.progress.lock();
-        if std::mem::take(&mut delivered.is_only_in_state_log) {
+        let mut progress = self.progress.lock();
+        if std::mem::take(&mut progress.is_only_in_state_log) {
             self.config_writer
-                .save(self.offset_file_path.clone(), delivered.encode());
+                .save(self.offset_file_path.clone(), progress.encode());
         }
     }
 
-    /// Replaces the table by the master's (45).
+    /// Replaces the offsets with the master's, from its response to GET_ALL_DELAY_OFFSET (45).
     pub fn sync_from_master(&self, wrapper: DelayOffsetSerializeWrapper) {
-        let mut delivered = self.progress.lock();
-        if delivered.offsets == wrapper.offset_table {
+        let mut progress = self.progress.lock();
+        if progress.offsets == wrapper.offset_table {
             return;
         }
-        delivered.replace(wrapper.offset_table);
-        delivered.version = wrapper.data_version.unwrap_or_default();
+
+        progress.replace(wrapper.offset_table);
+        progress.version = wrapper.data_version.unwrap_or_default();
         self.config_writer
-            .save(self.offset_file_path.clone(), delivered.encode());
+            .save(self.offset_file_path.clone(), progress.encode());
     }
 
-    /// Copies offsets back from a slave (45). The higher offset is kept.
+    /// Merges the offsets from a slave's response to GET_ALL_DELAY_OFFSET (45). For each level, the
+    /// higher offset wins.
     pub fn recover_from_slave(&self, wrapper: DelayOffsetSerializeWrapper) {
-        let mut delivered = self.progress.lock();
+        let mut progress = self.progress.lock();
         for (level, remote) in wrapper.offset_table {
-            let own = delivered.offsets.entry(level).or_insert(remote);
-            *own = (*own).max(remote);
+            let local = progress.offsets.entry(level).or_insert(remote);
+            *local = (*local).max(remote);
         }
-        delivered.confirmed_offsets = delivered.offsets.clone();
-        delivered.pending_checkpoint = None;
+        progress.confirmed_offsets = progress.offsets.clone();
+        progress.pending_checkpoint = None;
+
         if let Some(version) = wrapper.data_version
-            && version.counter > delivered.version.counter
+            && version.counter > progress.version.counter
         {
-            delivered.version = version;
+            progress.version = version;
         }
+
         self.config_writer
-            .save(self.offset_file_path.clone(), delivered.encode());
+            .save(self.offset_file_path.clone(), progress.encode());
     }
 
     /// `(level, delivered offset, highest offset)` of every level that was ever used, for the
@@ -415,11 +436,11 @@ impl ScheduleMessageService {
             .collect()
     }
 
-    /// What each level that was ever used has not delivered yet. A level that has delivered nothing
-    /// begins with its first message.
+    /// The backlog of every level that has ever been used. For a level that has delivered nothing,
+    /// the backlog starts at its first message.
     pub fn waiting(&self) -> Vec<DelayLevelBacklogStats> {
         let offsets = self.progress.lock().offsets.clone();
-        let of_level = |level: i32| {
+        let backlog_of = |level: i32| {
             let queue_id = queue_of_level(level);
             let end = self.store.max_offset(SCHEDULE_TOPIC, queue_id);
             let begin = self.store.min_offset(SCHEDULE_TOPIC, queue_id);
@@ -434,21 +455,23 @@ impl ScheduleMessageService {
         // Messages may wait in a level that `messageDelayLevel` no longer has.
         let highest_queue_id = self.store.queues_of(SCHEDULE_TOPIC).into_iter().max();
         let highest_level = highest_queue_id.map_or(0, |queue_id| queue_id + 1);
-        (1..=highest_level).filter_map(of_level).collect()
+        (1..=highest_level).filter_map(backlog_of).collect()
     }
 
+    /// If the offsets have changed, makes the confirmed ones the pending checkpoint.
     fn take_checkpoint(&self) {
-        let mut delivered = self.progress.lock();
-        if delivered.dirty {
-            delivered.mark_visible(self.store.confirm_offset());
-            delivered.dirty = !delivered.unconfirmed_deliveries.is_empty();
-            delivered.version.next_version(self.clock.now_ms());
-            delivered.pending_checkpoint =
-                Some((delivered.delivered_end_phy_offset, delivered.encode()));
+        let mut progress = self.progress.lock();
+        if progress.dirty {
+            progress.mark_visible(self.store.confirm_offset());
+            progress.dirty = !progress.unconfirmed_deliveries.is_empty();
+            progress.version.next_version(self.clock.now_ms());
+            progress.pending_checkpoint =
+                Some((progress.delivered_end_phy_offset, progress.encode()));
         }
     }
 
-    /// Saves the checkpoint if its deliveries are on disk. Returns whether it still waits for that.
+    /// Saves the pending checkpoint if its deliveries are flushed. Returns whether a checkpoint is
+    /// still pending.
     fn save_checkpoint(&self) -> bool {
         let checkpoint = &mut self.progress.lock().pending_checkpoint;
         if let Some((_, text)) = checkpoint.take_if(|(end, _)| *end <= self.store.flushed_offset())
@@ -458,85 +481,99 @@ impl ScheduleMessageService {
         checkpoint.is_some()
     }
 
-    /// Goes back to the visible offsets, because messages behind them may be lost with the leader.
-    /// They are delivered again.
+    /// Reverts to the confirmed offsets, because later deliveries may have been lost with the
+    /// leader. Those messages will be delivered again.
     pub fn roll_back(&self) {
-        let mut delivered = self.progress.lock();
-        delivered.mark_visible(self.store.confirm_offset());
-        let readable = delivered.confirmed_offsets.clone();
-        delivered.replace(readable);
-        delivered.dirty = true;
+        let mut progress = self.progress.lock();
+        progress.mark_visible(self.store.confirm_offset());
+        let confirmed_offsets = progress.confirmed_offsets.clone();
+        progress.replace(confirmed_offsets);
+        progress.dirty = true;
     }
 
-    /// Delivers a batch of each level and saves the offsets.
+    /// Delivers one batch of each level, saves the offsets if it is time, and returns when to run
+    /// again.
     fn step(
         &self,
-        work: &mut ScheduleMessageWorkerState,
+        state: &mut WorkerState,
         target: &DueMessageDestination,
     ) -> ServiceNextStepSchedule {
-        let ScheduleMessageWorkerState {
-            idle_period_by_level,
-            clock_rollbacks,
-            next_persist_at: persist_at,
-            expiring_below_phy_offset: expiring_log_end,
-        } = work;
-        let expiring = self.expiring_below_phy_offset.load(Ordering::Relaxed);
-        if std::mem::replace(expiring_log_end, expiring) != expiring {
-            idle_period_by_level.clear();
+        // If retention wants another segment, idle levels may have messages to convert to timers.
+        let expiring_below = self.expiring_below_phy_offset.load(Ordering::Relaxed);
+        if state.expiring_below_phy_offset != expiring_below {
+            state.expiring_below_phy_offset = expiring_below;
+            state.idle_period_by_level.clear();
         }
-        let persist_at =
-            persist_at.get_or_insert_with(|| self.clock.monotonic() + self.persist_interval);
+
+        let persist_at = *state
+            .next_persist_at
+            .get_or_insert_with(|| self.clock.monotonic() + self.persist_interval);
         let now = self.clock.now_ms();
-        let mut again = false;
-        for level in 1..=self.levels.max() {
-            if idle_period_by_level
-                .get(&level)
-                .is_some_and(|range| range.contains(&now))
-            {
-                continue;
-            }
-            idle_period_by_level.remove(&level);
-            match self.deliver_level(level, now, clock_rollbacks, target) {
-                Ok(ServiceNextStepSchedule::At(at)) => {
-                    idle_period_by_level.insert(level, now..at);
-                }
-                Ok(next) => again |= next == ServiceNextStepSchedule::Again,
-                Err(failure) => {
-                    tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
-                    idle_period_by_level.insert(level, now..now + millis(failure.retry_delay()));
-                }
-            }
-        }
-        // Messages that were dropped have left no record.
+        let has_more_work = self.deliver_all_levels(state, now, target);
+
+        // Dropped messages advance the offsets without leaving a record in the log.
         self.deliverer.note_progress(&self.delivery_progress());
+
         let monotonic = self.clock.monotonic();
-        if monotonic >= *persist_at && self.progress.lock().pending_checkpoint.is_none() {
+        let mut next_persist_at = persist_at;
+        if monotonic >= persist_at && self.progress.lock().pending_checkpoint.is_none() {
             self.take_checkpoint();
-            *persist_at = monotonic + self.persist_interval;
+            next_persist_at = monotonic + self.persist_interval;
+            state.next_persist_at = Some(next_persist_at);
         }
         let save_at = if self.save_checkpoint() {
             self.store.request_flush();
             Some(now + CHECKPOINT_POLL_MS)
         } else {
             let is_dirty = self.progress.lock().dirty;
-            is_dirty.then(|| now + millis(persist_at.saturating_sub(monotonic)))
+            is_dirty.then(|| now + millis(next_persist_at.saturating_sub(monotonic)))
         };
-        match idle_period_by_level
-            .values()
-            .map(|range| range.end)
-            .chain(save_at)
-            .min()
-        {
-            _ if again => ServiceNextStepSchedule::Again,
-            // Not `At`, because a step has to notice when the clock is set back.
-            Some(at) => {
-                let rest = u64::try_from(at - self.clock.now_ms()).unwrap_or(0);
-                ServiceNextStepSchedule::After(
-                    Duration::from_millis(rest).min(CLOCK_CHECK_INTERVAL),
-                )
-            }
-            None => ServiceNextStepSchedule::Idle,
+
+        if has_more_work {
+            return ServiceNextStepSchedule::Again;
         }
+        let idle_ends = state.idle_period_by_level.values().map(|period| period.end);
+        let Some(wake_at) = idle_ends.chain(save_at).min() else {
+            return ServiceNextStepSchedule::Idle;
+        };
+
+        // Use `After` rather than `At`, because a step has to notice when the clock is set back.
+        let wait_ms = u64::try_from(wake_at - self.clock.now_ms()).unwrap_or(0);
+        ServiceNextStepSchedule::After(Duration::from_millis(wait_ms).min(CLOCK_CHECK_INTERVAL))
+    }
+
+    /// Delivers one batch of each level that is not idle. Returns whether some level may have more
+    /// due messages.
+    fn deliver_all_levels(
+        &self,
+        state: &mut WorkerState,
+        now: i64,
+        target: &DueMessageDestination,
+    ) -> bool {
+        let idle_periods = &mut state.idle_period_by_level;
+        let mut has_more_work = false;
+
+        for level in 1..=self.levels.max() {
+            let is_idle = idle_periods
+                .get(&level)
+                .is_some_and(|period| period.contains(&now));
+            if is_idle {
+                continue;
+            }
+
+            idle_periods.remove(&level);
+            match self.deliver_level(level, now, &mut state.clock_rollbacks, target) {
+                Ok(ServiceNextStepSchedule::At(due_at)) => {
+                    idle_periods.insert(level, now..due_at);
+                }
+                Ok(next) => has_more_work |= next == ServiceNextStepSchedule::Again,
+                Err(failure) => {
+                    tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
+                    idle_periods.insert(level, now..now + millis(failure.retry_delay()));
+                }
+            }
+        }
+        has_more_work
     }
 
     /// Delivers the due messages of a level, at most one batch.
@@ -544,82 +581,118 @@ impl ScheduleMessageService {
         &self,
         level: i32,
         now: i64,
-        set_back: &mut BTreeMap<i32, DelayLevelClockRollback>,
+        rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
     ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
-        let queue_id = queue_of_level(level);
-        let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_id) else {
+        let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_of_level(level)) else {
             return Ok(ServiceNextStepSchedule::Idle);
         };
-        let (mut offset, generation) = {
-            let delivered = self.progress.lock();
-            let offset = delivered.offsets.get(&level).copied().unwrap_or(0);
-            (offset, delivered.generation)
+        let (recorded_offset, generation) = {
+            let progress = self.progress.lock();
+            let offset = progress.offsets.get(&level).copied().unwrap_or(0);
+            (offset, progress.generation)
         };
-        // Retention moves the lowest offset. Everything else was corrected before the first message
-        // arrived.
-        let range = (queue.min_offset(), queue.max_offset());
-        offset = self.correct(level, offset, range, generation);
-        let units =
-            self.store
-                .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES)?;
-        let mut due: Vec<DelayedMessageRef> = Vec::new();
-        let mut next = if units.is_empty() {
-            ServiceNextStepSchedule::Idle
-        } else {
-            ServiceNextStepSchedule::Again
-        };
-        for (at, (phy_offset, size, due_at)) in (offset..).zip(units) {
-            let due_at =
-                self.correct_deliver_timestamp(level, (at, range.1), due_at, now, set_back);
-            let phy_offset_and_size = (phy_offset.unsigned_abs(), size.unsigned_abs());
-            let is_early = due_at > now;
-            let is_own_log = matches!(target, DueMessageDestination::OwnLog);
-            let timer_slot =
-                (is_early && is_own_log).then(|| self.timer_slot(phy_offset_and_size.0, due_at));
-            let timer_due_ms = timer_slot.transpose()?.flatten();
-            if is_early && timer_due_ms.is_none() {
-                next = ServiceNextStepSchedule::At(due_at);
-                break;
-            }
-            if !self
-                .store
-                .is_visible(phy_offset_and_size.0, phy_offset_and_size.1)
-            {
-                // It is in its queue, but not visible yet. Its arrival will wake this thread.
-                next = ServiceNextStepSchedule::Idle;
-                break;
-            }
-            due.push(DelayedMessageRef {
-                phy_offset_and_size,
-                timer_due_ms,
-            });
-        }
-        if due.is_empty() {
+
+        // Retention may have raised the queue's minimum offset. Every other mismatch was corrected
+        // before the first message arrived.
+        let min_offset = queue.min_offset();
+        let max_offset = queue.max_offset();
+        let offset = self.correct(level, recorded_offset, (min_offset, max_offset), generation);
+
+        let (mut batch, mut next) =
+            self.find_ready_messages(level, offset..max_offset, now, rollbacks, target)?;
+        if batch.is_empty() {
             return Ok(next);
         }
-        let fit = batch_len(due.iter().map(|message| message.phy_offset_and_size.1));
-        if fit < due.len() {
-            due.truncate(fit);
+        let max_len = batch_len(batch.iter().map(|message| message.phy_offset_and_size.1));
+        if max_len < batch.len() {
+            batch.truncate(max_len);
             next = ServiceNextStepSchedule::Again;
         }
-        let count = i64::try_from(due.len()).unwrap_or(0);
-        let progress = DelayLevelAndTimerProgress::of_levels([(level, offset + count)]);
-        let end = self.deliver(&due, &progress, target)?;
-        self.advance(level, offset + count, end, generation);
-        Ok(if matches!(next, ServiceNextStepSchedule::At(_)) {
-            next
-        } else {
-            ServiceNextStepSchedule::Again
+
+        let next_offset = offset + i64::try_from(batch.len()).unwrap_or(0);
+        let progress = DelayLevelAndTimerProgress::of_levels([(level, next_offset)]);
+        let log_end = self.deliver(&batch, &progress, target)?;
+        self.advance(level, next_offset, log_end, generation);
+
+        Ok(match next {
+            ServiceNextStepSchedule::At(_) => next,
+            _ => ServiceNextStepSchedule::Again,
         })
     }
 
-    /// The slot of the message at this position, if it must and can become a timer message.
+    /// Finds the messages at the start of `backlog`, a level's undelivered queue offsets, that can
+    /// leave the level now: those that are due, and those that must become timer messages.
+    ///
+    /// Also returns when the level needs attention again after these messages.
+    fn find_ready_messages(
+        &self,
+        level: i32,
+        backlog: Range<i64>,
+        now: i64,
+        rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
+        target: &DueMessageDestination,
+    ) -> Result<(Vec<DelayedMessageRef>, ServiceNextStepSchedule), ReadError> {
+        let queue_id = queue_of_level(level);
+        let entries = self.store.query_consume_queue(
+            SCHEDULE_TOPIC,
+            queue_id,
+            backlog.start,
+            BATCH_MESSAGES,
+        )?;
+        if entries.is_empty() {
+            return Ok((Vec::new(), ServiceNextStepSchedule::Idle));
+        }
+
+        let is_own_log = matches!(target, DueMessageDestination::OwnLog);
+        let mut messages = Vec::new();
+        for (offset, (phy_offset, size, stored_due_at)) in (backlog.start..).zip(entries) {
+            let phy_offset = phy_offset.unsigned_abs();
+            let size = size.unsigned_abs();
+            let due_at = self.correct_deliver_timestamp(
+                level,
+                (offset, backlog.end),
+                stored_due_at,
+                now,
+                rollbacks,
+            );
+
+            // A message that is not due yet can leave only as a timer message in this broker's log.
+            let is_early = due_at > now;
+            let timer_due_ms = if is_early && is_own_log {
+                self.timer_slot(phy_offset, due_at)?
+            } else {
+                None
+            };
+            if is_early && timer_due_ms.is_none() {
+                return Ok((messages, ServiceNextStepSchedule::At(due_at)));
+            }
+
+            // A message is in its queue before it is visible. Its arrival will wake this thread.
+            if !self.store.is_visible(phy_offset, size) {
+                return Ok((messages, ServiceNextStepSchedule::Idle));
+            }
+
+            messages.push(DelayedMessageRef {
+                phy_offset_and_size: (phy_offset, size),
+                timer_due_ms,
+            });
+        }
+        Ok((messages, ServiceNextStepSchedule::Again))
+    }
+
+    /// The timer slot for the message at log position `position`, if its segment is expiring and it
+    /// can be converted to a timer message.
     fn timer_slot(&self, position: u64, due_at: i64) -> Result<Option<i64>, store::ReadError> {
         let is_expiring = position < self.expiring_below_phy_offset.load(Ordering::Relaxed);
-        let Some(precision_ms) = self.timer_precision_ms.filter(|_| is_expiring) else {
+        if !is_expiring {
+            return Ok(None);
+        }
+        let Some(precision_ms) = self.timer_precision_ms else {
             return Ok(None);
         };
+
+        // The message's properties must have room for those of a timer message.
         let has_room = self.store.record_at_known(position)?.is_some_and(|bytes| {
             MessageRecordView::parse(&bytes).is_ok_and(|record| {
                 record.properties.len() + TIMER_PROPERTY_BYTES <= MAX_PROPERTIES
@@ -628,35 +701,40 @@ impl ScheduleMessageService {
         Ok(has_room.then(|| timer_slot(due_at, precision_ms)))
     }
 
-    /// If a message is due later than its whole delay from now, the clock was set back. Upstream's
-    /// `correctDeliverTimestamp` delivers such a message at once, which may be hours early. Here it
-    /// waits for at most one more delay. `at`: the message's offset and the end of the queue.
+    /// Returns a message's due time, corrected for a clock rollback. `offset` is the message's
+    /// queue offset, and `queue_end` the end of its queue.
+    ///
+    /// If a message is due more than its whole delay from now, the clock was set back. Upstream's
+    /// `correctDeliverTimestamp` delivers such a message immediately, which may be hours early.
+    /// Here it waits for at most one more delay.
     fn correct_deliver_timestamp(
         &self,
         level: i32,
-        (at, max): (i64, i64),
+        (offset, queue_end): (i64, i64),
         due_at: i64,
         now: i64,
-        set_back: &mut BTreeMap<i32, DelayLevelClockRollback>,
+        rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
     ) -> i64 {
         let monotonic = self.clock.monotonic();
         let delay = self.levels.delay_ms(level);
-        let known = set_back
+        let known_rollback = rollbacks
             .get(&level)
             .copied()
-            .filter(|s| at < s.end_queue_offset);
-        if known.is_none() && due_at <= now + delay + SMALL_STEP_MS {
+            .filter(|rollback| offset < rollback.end_queue_offset);
+        if known_rollback.is_none() && due_at <= now + delay + SMALL_STEP_MS {
             return due_at;
         }
-        let known = known.unwrap_or(DelayLevelClockRollback {
-            end_queue_offset: max,
+
+        let rollback = known_rollback.unwrap_or(DelayLevelClockRollback {
+            end_queue_offset: queue_end,
             latest_due_at: monotonic + Duration::from_millis(delay.unsigned_abs()),
         });
-        set_back.insert(level, known);
-        due_at.min(now + millis(known.latest_due_at.saturating_sub(monotonic)))
+        rollbacks.insert(level, rollback);
+        due_at.min(now + millis(rollback.latest_due_at.saturating_sub(monotonic)))
     }
 
-    /// Delivers the messages to their real topics. Returns the end of the last one.
+    /// Delivers the messages to their real topics, or converts them to timer messages. Returns the
+    /// log position at which the last one ends.
     fn deliver(
         &self,
         messages: &[DelayedMessageRef],
@@ -664,22 +742,24 @@ impl ScheduleMessageService {
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
         let mut bytes = Vec::new();
-        let places: Vec<_> = messages
+        let locations: Vec<_> = messages
             .iter()
             .map(|message| message.phy_offset_and_size)
             .collect();
-        let records = self.store.read_records(&places, &mut bytes)?;
-        let mut due = Vec::with_capacity(records.len());
-        for (record, message) in records.into_iter().zip(messages) {
-            let Some(record) = record else {
+        let ranges = self.store.read_records(&locations, &mut bytes)?;
+
+        let mut due_messages = Vec::with_capacity(ranges.len());
+        for (range, message) in ranges.into_iter().zip(messages) {
+            let Some(range) = range else {
                 let position = message.phy_offset_and_size.0;
                 tracing::warn!(position, "a delayed message is no longer in the log");
                 continue;
             };
-            match MessageRecordView::parse(&bytes[record]) {
+
+            match MessageRecordView::parse(&bytes[range]) {
                 Ok(record) => {
                     let restored = self.deliverer.restore(record, record.properties.into());
-                    due.extend(restored.map(|restored| match message.timer_due_ms {
+                    due_messages.extend(restored.map(|restored| match message.timer_due_ms {
                         Some(slot_ms) => restored.into_timer_message(slot_ms),
                         None => restored,
                     }));
@@ -689,26 +769,30 @@ impl ScheduleMessageService {
                 }
             }
         }
-        self.deliverer.deliver(&due, progress, target)
+
+        self.deliverer.deliver(&due_messages, progress, target)
     }
 
+    /// Records that `level` is delivered up to queue offset `offset`, by messages that end at log
+    /// position `end`. Does nothing if the offsets have been replaced since `generation`.
     fn advance(&self, level: i32, offset: i64, end: u64, generation: u64) {
-        let mut delivered = self.progress.lock();
-        if delivered.generation != generation {
+        let mut progress = self.progress.lock();
+        if progress.generation != generation {
             return;
         }
-        delivered
+
+        progress
             .unconfirmed_deliveries
             .push_back((end, level, offset));
-        delivered.mark_visible(self.store.confirm_offset());
-        delivered.offsets.insert(level, offset);
-        delivered.delivered_end_phy_offset = delivered.delivered_end_phy_offset.max(end);
-        delivered.dirty = true;
+        progress.mark_visible(self.store.confirm_offset());
+        progress.offsets.insert(level, offset);
+        progress.delivered_end_phy_offset = progress.delivered_end_phy_offset.max(end);
+        progress.dirty = true;
     }
 }
 
-impl AllDelayLevelsProgress {
-    /// Notes that everything up to this position is visible.
+impl DelayProgress {
+    /// Confirms the deliveries that end at or before the log position `confirm`.
     fn mark_visible(&mut self, confirm: u64) {
         while let Some(&(end, level, offset)) = self.unconfirmed_deliveries.front()
             && end <= confirm
@@ -718,6 +802,7 @@ impl AllDelayLevelsProgress {
         }
     }
 
+    /// Replaces all offsets, and discards the deliveries and the checkpoint that are in flight.
     fn replace(&mut self, offsets: QueueOffsetsByDelayLevel) {
         self.confirmed_offsets.clone_from(&offsets);
         self.offsets = offsets;
@@ -727,8 +812,8 @@ impl AllDelayLevelsProgress {
         self.generation += 1;
     }
 
-    /// The offsets up to which all delivered messages are visible. So a slave that copies these
-    /// offsets and the log never skips a message that it does not have.
+    /// Encodes the confirmed offsets as JSON. Unconfirmed ones are left out, so that a slave that
+    /// copies the offsets and the log never skips a message that it does not have.
     fn encode(&self) -> String {
         let version = json::to_string(&self.version);
         let mut out = format!("{{\"dataVersion\":{version},\"offsetTable\":");

@@ -1,14 +1,16 @@
 //! Delivers timer messages: messages with a delivery time of their own, which 5.x clients set with
 //! `TIMER_DELIVER_MS`, `TIMER_DELAY_SEC` or `TIMER_DELAY_MS`. They wait in the timer topic.
 //!
-//! On every member of a group one thread reads the timer topic into the [`TimerIndex`]. On the
-//! master it also delivers: it sleeps until the next message is due, or until a timer message
-//! arrives. A slave that acts for its master delivers, too ([`DueMessageDestination`]).
+//! On every member of a group, one thread reads the timer topic into the [`TimerIndex`]. On the
+//! master, the thread also delivers: it sleeps until the next message is due, or until a timer
+//! message arrives. A slave that is acting for its master delivers, too
+//! ([`DueMessageDestination`]).
 //!
-//! Each batch is appended together with the progress behind it ([`crate::state_log`]), from which
-//! the next master continues. The files beside the index say how far the index is complete. They
-//! get only progress whose messages are on disk, and count alone while the state does not follow
-//! from the log, as on the slave of one of Apache's masters, which asks for it (request 60).
+//! Each batch is appended together with the progress that includes it ([`crate::state_log`]), from
+//! which the next master continues. The progress files next to the index record how far the index
+//! is complete. They only receive progress whose delivered messages are on disk. They are the sole
+//! source of progress while the state cannot be derived from the log, as on the slave of an Apache
+//! master, which requests the progress from its master (request code 60).
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -37,27 +39,28 @@ use super::delivery::{
 use crate::service::{Service, ServiceNextStepSchedule, ServiceWakeupSignal};
 use crate::state_log::DelayLevelAndTimerProgress;
 
-/// The clock of another member may be ahead by this much.
+/// The most by which another member's clock is expected to be ahead.
 const MAX_CLOCK_SKEW_MS: i64 = 10_000;
-/// Interval in which progress is synced to disk while it changes.
+/// The interval at which changing progress is synced to disk.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a stop waits until delivered messages are on disk. After that, the older progress is
-/// kept.
+/// How long shutdown waits for delivered messages to be flushed. On a timeout, the older progress
+/// is kept.
 const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Properties of a delivered message: when it was stored in the timer topic, and when it was
-/// delivered.
+/// The property of a delivered message that says when it was stored in the timer topic.
 const TIMER_ENQUEUE_MS: &str = "TIMER_ENQUEUE_MS";
+/// The property of a delivered message that says when it was delivered.
 const TIMER_DEQUEUE_MS: &str = "TIMER_DEQUEUE_MS";
-/// Space for properties that are added when a timer message is copied or delivered.
+/// The space to reserve for the properties that are added when a timer message is copied or
+/// delivered.
 pub const TIMER_PROPERTY_BYTES: usize = 256;
 
-/// The slot (`TIMER_OUT_MS`) of a message that is due at this time. A slot is delivered when the
-/// next one begins, so no message is early.
+/// The slot (`TIMER_OUT_MS`) of a message that is due at `due_ms`. A slot is delivered when the
+/// next one begins, so no message is delivered early.
 pub fn timer_slot(due_ms: i64, precision_ms: i64) -> i64 {
     (due_ms - 1).div_euclid(precision_ms) * precision_ms
 }
 
-/// The settings of timer messages. The names of the keys are those of `broker.conf`.
+/// The settings of timer messages. Each field's comment names its key in `broker.conf`.
 #[derive(Debug, Clone, Copy)]
 pub struct TimerSettings {
     /// `timerWheelEnable`.
@@ -68,11 +71,12 @@ pub struct TimerSettings {
     pub roll_window_slots: i64,
     /// `mappedFileSizeTimerLog`.
     pub timer_log_file_bytes: u64,
-    /// `timerRocksDBEnable`: the files of Apache's timer wheel do not say what it has delivered.
+    /// `timerRocksDBEnable`. If it is set, the files of Apache's timer wheel do not record what has
+    /// been delivered.
     pub rocksdb_enabled: bool,
 }
 
-/// See the description of this module.
+/// Indexes the timer topic, and delivers timer messages when they are due.
 pub struct TimerMessageService {
     root: PathBuf,
     store: Arc<MessageStore>,
@@ -80,40 +84,42 @@ pub struct TimerMessageService {
     deliverer: DueMessageDeliverer,
     settings: TimerSettings,
     index: Mutex<Option<TimerIndex>>,
-    /// The progress that is visible to consumers: the response to request 60.
+    /// The progress whose deliveries are visible to consumers. It is the response to request code
+    /// 60.
     progress: Mutex<TimerDeliveryProgress>,
-    inbox: Mutex<TimerWorkerPendingInputs>,
+    inbox: Mutex<TimerInbox>,
     signal: Arc<ServiceWakeupSignal>,
+    /// Held by the worker during a step that delivers, so that [`Self::end_delivery`] can wait for it.
     delivery_lock: Mutex<()>,
 }
 
-/// What other threads have for the next step.
+/// The inputs that other threads have left for the worker's next step.
 #[derive(Default)]
-struct TimerWorkerPendingInputs {
-    /// Where this broker delivers to; None if another one delivers.
+struct TimerInbox {
+    /// Where this broker delivers to, or `None` if another broker delivers.
     destination: Option<DueMessageDestination>,
-    /// Delivered messages that are not visible yet may have been lost.
+    /// Whether deliveries that are not visible yet may have been lost.
     may_have_lost_deliveries: bool,
     peer_progress: Option<PeerBrokerTimerProgress>,
     /// A part of the log that should be deleted but contains waiting messages.
     expiring_commit_log_range: Option<Range<u64>>,
     /// Where the timer topic and the log ended before this master accepted its first message.
-    end_offsets_at_promotion: Option<TimerQueueAndCommitLogEndOffsets>,
+    end_offsets_at_promotion: Option<EndOffsets>,
 }
 
-/// The end of the timer topic and of the log.
+/// The end offsets of the timer topic and of the commit log.
 #[derive(Debug, Clone, Copy)]
-struct TimerQueueAndCommitLogEndOffsets {
+struct EndOffsets {
     queue_offset: i64,
     phy_offset: u64,
 }
 
-/// The progress of another member of the group, from its response to request 60.
+/// The timer progress of another member of the group, from its response to request code 60.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerBrokerTimerProgress {
     pub progress: TimerDeliveryProgress,
-    /// Position in the log. The progress may be used only when the local log reaches it: otherwise
-    /// messages that count as delivered could be lost together with the other member.
+    /// The position that the local log must reach before the progress may be used. Otherwise,
+    /// messages that are considered delivered could be lost together with the other member.
     pub required_phy_offset: u64,
     /// Whether the member is the master. A starting master also asks its slaves, and uses their
     /// progress only if it is ahead of its own.
@@ -121,7 +127,8 @@ pub struct PeerBrokerTimerProgress {
 }
 
 impl PeerBrokerTimerProgress {
-    /// Progress from the state log, which lies behind the messages that it counts.
+    /// Wraps progress from the state log. It is usable immediately, because its record follows the
+    /// deliveries that it covers.
     pub fn logged(progress: TimerDeliveryProgress) -> Self {
         Self {
             progress,
@@ -130,19 +137,22 @@ impl PeerBrokerTimerProgress {
         }
     }
 
-    /// Our brokers append their exact progress to upstream's fields. `end` is used for other
-    /// brokers.
+    /// Decodes a response to request code 60.
+    ///
+    /// RocketCluster brokers append their exact progress and its required log position to
+    /// upstream's fields. For other brokers, `end` is used as the required position.
     pub fn decode(response: &[u8], end: u64, from_master: bool) -> Option<Self> {
-        let own = response.get(TimerCheckpoint::LEN..).unwrap_or_default();
-        if let Some((progress, end)) = own.split_last_chunk::<8>()
+        let extension = response.get(TimerCheckpoint::LEN..).unwrap_or_default();
+        if let Some((progress, required_offset)) = extension.split_last_chunk::<8>()
             && progress.len() == TimerDeliveryProgress::LEN
         {
             return Some(Self {
                 progress: TimerDeliveryProgress::decode(progress)?,
-                required_phy_offset: u64::from_be_bytes(*end),
+                required_phy_offset: u64::from_be_bytes(*required_offset),
                 from_master,
             });
         }
+
         let checkpoint = TimerCheckpoint::decode(response)?;
         let progress = TimerDeliveryProgress {
             read_time_ms: checkpoint.last_read_time_ms,
@@ -156,6 +166,8 @@ impl PeerBrokerTimerProgress {
         })
     }
 
+    /// Whether this progress should be ignored, because it comes from a slave and is not ahead of
+    /// `other`.
     fn is_behind(&self, other: &TimerDeliveryProgress) -> bool {
         !self.from_master && !self.progress.is_after(other)
     }
@@ -183,6 +195,7 @@ impl Service for TimerWorker {
                 }
             },
         };
+
         self.timers.step(work).unwrap_or_else(|failure| {
             if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
                 tracing::warn!(%failure, "cannot deliver timer messages; will try again");
@@ -226,8 +239,8 @@ impl TimerMessageService {
         &self.settings
     }
 
-    /// The service, for masters and slaves. When it stops, it stores the progress, also in the
-    /// files for Apache's broker.
+    /// Returns the service, which runs on masters and slaves. When it stops, it saves the progress,
+    /// including in the files for Apache's broker.
     pub fn service(self: &Arc<Self>) -> impl Service + use<> {
         TimerWorker {
             timers: Arc::clone(self),
@@ -235,30 +248,35 @@ impl TimerMessageService {
         }
     }
 
-    /// Moves progress that is beyond the end of the timer topic back to that end. This happens if
-    /// the log was removed or cut, or if the progress came from another broker. Call this before a
-    /// master accepts its first message; otherwise that message could count as delivered.
+    /// Moves progress that is past the end of the timer topic back to that end.
+    ///
+    /// This can happen if the log was removed or truncated, or if the progress came from another
+    /// broker. Call this before a master accepts its first message; otherwise that message could be
+    /// considered delivered.
     pub fn correct_offset(&self) {
         let queue = self.store.find_queue(TIMER_TOPIC, 0);
-        let end = TimerQueueAndCommitLogEndOffsets {
+        let end = EndOffsets {
             queue_offset: queue.map_or(0, |queue| queue.end_offset()),
             phy_offset: self.store.appended_offset(),
         };
         self.wake(|inbox| inbox.end_offsets_at_promotion = Some(end));
     }
 
-    /// Begins the delivery.
+    /// Starts delivering to `target`.
     pub fn deliver_to(&self, target: DueMessageDestination) {
         self.wake(|inbox| inbox.destination = Some(target));
     }
 
-    /// Ends the delivery. When it returns, nothing more will be delivered.
+    /// Stops delivering. Once this returns, no further message is delivered.
     pub fn end_delivery(&self) {
         self.wake(|inbox| inbox.destination = None);
+
+        // Wait for a step that is still delivering.
         drop(self.delivery_lock.lock());
     }
 
-    fn wake(&self, change: impl FnOnce(&mut TimerWorkerPendingInputs)) {
+    /// Applies `change` to the inbox and wakes the worker.
+    fn wake(&self, change: impl FnOnce(&mut TimerInbox)) {
         change(&mut self.inbox.lock());
         self.signal.wake();
     }
@@ -266,17 +284,20 @@ impl TimerMessageService {
     /// Must be called with each batch of new records. Wakes the thread if one of them is a timer
     /// message.
     pub fn on_messages_arrived(&self, arrivals: &[DispatchedMessage]) {
-        if arrivals.iter().any(|one| one.queue.topic() == TIMER_TOPIC) {
+        if arrivals
+            .iter()
+            .any(|arrival| arrival.queue.topic() == TIMER_TOPIC)
+        {
             self.signal.wake();
         }
     }
 
-    /// Uses the progress of another member. While this broker delivers, it waits for the end of
-    /// that.
-    pub fn apply_peer_progress(&self, heard: PeerBrokerTimerProgress) {
+    /// Hands the progress of another member to the worker. While this broker delivers, the progress
+    /// is held back until delivery stops.
+    pub fn apply_peer_progress(&self, peer: PeerBrokerTimerProgress) {
         self.wake(|inbox| match inbox.peer_progress {
-            Some(known) if heard.is_behind(&known.progress) => {}
-            _ => inbox.peer_progress = Some(heard),
+            Some(pending) if peer.is_behind(&pending.progress) => {}
+            _ => inbox.peer_progress = Some(peer),
         });
     }
 
@@ -286,62 +307,68 @@ impl TimerMessageService {
         self.wake(|inbox| inbox.may_have_lost_deliveries = true);
     }
 
-    /// Whether no timer message waits in this part of the log. If one does, the master copies it to
-    /// the end of the log.
+    /// Whether retention may delete the range `log`, because no timer message waits in it. If any
+    /// does, the master is asked to copy it to the end of the log.
     pub fn can_release(&self, log: Range<u64>) -> bool {
         if !self.settings.enabled {
             return true;
         }
-        // An index that is being rebuilt must not meet the progress from before.
+
+        // Lock the index first, so that an index being rebuilt is never paired with older progress.
         let index = self.index.lock();
         let progress = *self.progress.lock();
-        let unread = self
-            .store
-            .query_consume_queue(TIMER_TOPIC, 0, progress.queue_offset, 1);
-        let Ok(unread) = unread else {
+        let Ok(unindexed) =
+            self.store
+                .query_consume_queue(TIMER_TOPIC, 0, progress.queue_offset, 1)
+        else {
             return false;
         };
-        let unread = unread
+        let has_unindexed = unindexed
             .first()
-            .is_some_and(|(at, ..)| log.contains(&at.unsigned_abs()));
-        let waiting = match &*index {
+            .is_some_and(|(position, ..)| log.contains(&position.unsigned_abs()));
+        let indexed = match &*index {
             Some(index) => index.only_in(progress.read_time_ms, log.clone()),
             // The index is not open yet.
             None => return self.store.max_offset(TIMER_TOPIC, 0) == 0,
         };
         drop(index);
-        let free = match waiting {
-            Ok(waiting) => waiting
+
+        let are_indexed_delivered = match indexed {
+            Ok(entries) => entries
                 .iter()
-                .all(|unit| progress.is_delivered(unit.due_ms, unit.phy_offset)),
+                .all(|entry| progress.is_delivered(entry.due_ms, entry.phy_offset)),
             Err(error) => {
                 tracing::error!(%error, "the timer index cannot be read");
                 false
             }
         };
-        if free && !unread {
+        if are_indexed_delivered && !has_unindexed {
             return true;
         }
-        // Copies are made only between two slots.
+
+        // Copies are made only between two slots, so any stalled delivery now blocks retention.
         self.deliverer.blocks_retention(log.end);
         self.wake(|inbox| inbox.expiring_commit_log_range = Some(log));
         false
     }
 
-    /// The response to request 60. The part behind the checkpoint is for our own brokers.
+    /// Encodes the response to request code 60. The bytes after upstream's checkpoint are read only
+    /// by RocketCluster brokers.
     pub fn encode_for_slaves(&self) -> Option<Vec<u8>> {
         if !self.settings.enabled {
             return None;
         }
+
         let progress = *self.progress.lock();
         let checkpoint = TimerCheckpoint {
             last_read_time_ms: progress.read_time_ms,
             timer_queue_offset: progress.queue_offset,
             master_timer_queue_offset: progress.queue_offset,
-            // A returning master of Apache's takes the progress with the highest counter.
+            // An Apache master that comes back adopts the progress with the highest counter.
             version_counter: progress.read_time_ms,
             ..TimerCheckpoint::default()
         };
+
         let mut bytes = checkpoint.encode().to_vec();
         bytes.extend(progress.encode());
         // All messages that count as delivered lie below this position.
@@ -349,57 +376,65 @@ impl TimerMessageService {
         Some(bytes)
     }
 
-    /// How far the delivery is behind: the seconds since the first waiting message was due, and the
-    /// number of records in the timer topic that were not read yet.
+    /// Returns how far delivery lags: the seconds since the first waiting message was due, and the
+    /// number of records in the timer topic that are not indexed yet.
     pub fn delivery_lag(&self) -> (i64, i64) {
-        let due = self.index.lock().as_mut().and_then(|index| index.next());
-        let late = due.map_or(0, |due| {
-            self.clock.now_ms() - due - self.settings.precision_ms
+        let next_slot_ms = self.index.lock().as_mut().and_then(|index| index.next());
+        let overdue_ms = next_slot_ms.map_or(0, |slot_ms| {
+            self.clock.now_ms() - slot_ms - self.settings.precision_ms
         });
-        let indexed = self.progress.lock().queue_offset;
-        let indexed = indexed.max(self.store.min_offset(TIMER_TOPIC, 0));
-        let unread = self.store.max_offset(TIMER_TOPIC, 0) - indexed;
-        (late.max(0) / 1000, unread.max(0))
+
+        let progress_offset = self.progress.lock().queue_offset;
+        let indexed_offset = progress_offset.max(self.store.min_offset(TIMER_TOPIC, 0));
+        let unindexed_count = self.store.max_offset(TIMER_TOPIC, 0) - indexed_offset;
+
+        (overdue_ms.max(0) / 1000, unindexed_count.max(0))
     }
 
-    /// The number of messages that are still to be delivered, or more while records are not in the
-    /// index yet. `None` while the index is not open or cannot be read. Reads the whole index.
+    /// The number of messages that are still to be delivered. It is an overestimate while some
+    /// records are not indexed yet. Returns `None` if the index is not open or cannot be read.
+    /// Reads the whole index.
     ///
     /// Returns `Some(0)` while timers are disabled, even if the store holds timer messages.
     pub fn undelivered(&self) -> Option<i64> {
         if !self.settings.enabled {
             return Some(0);
         }
-        // Read first, so that a record that is indexed meanwhile is not missed.
-        let unread = self.delivery_lag().1;
+
+        // Count the unindexed records first, so that one that is indexed meanwhile is not missed.
+        let unindexed_count = self.delivery_lag().1;
         let progress = *self.progress.lock();
-        let mut waiting = 0;
+
+        // Count slot by slot, because a recall cancels only messages of its own slot.
+        let mut waiting_count = 0;
         let mut slot: Vec<TimerIndexEntry> = Vec::new();
-        let count = |unit: TimerIndexEntry| {
-            if slot.last().is_some_and(|last| last.due_ms != unit.due_ms) {
-                waiting += self.count_deliverable(std::mem::take(&mut slot), &progress)?;
+        let visit_entry = |entry: TimerIndexEntry| {
+            if slot.last().is_some_and(|last| last.due_ms != entry.due_ms) {
+                waiting_count += self.count_deliverable(std::mem::take(&mut slot), &progress)?;
             }
-            slot.push(unit);
+            slot.push(entry);
             Ok(())
         };
         let index = self.index.lock();
         index
             .as_ref()?
-            .for_each(progress.read_time_ms, count)
+            .for_each(progress.read_time_ms, visit_entry)
             .ok()?;
         drop(index);
-        Some(waiting + self.count_deliverable(slot, &progress).ok()? + unread)
+
+        Some(waiting_count + self.count_deliverable(slot, &progress).ok()? + unindexed_count)
     }
 
-    /// The number of messages that the delivery of a slot with these units would store.
+    /// The number of messages that delivering a slot with these entries would store.
     fn count_deliverable(
         &self,
-        units: Vec<TimerIndexEntry>,
+        entries: Vec<TimerIndexEntry>,
         progress: &TimerDeliveryProgress,
     ) -> Result<i64, ReadError> {
-        let due_ms = units.first().map_or(0, |unit| unit.due_ms);
-        let mut slot = Self::open_slot(due_ms, units, progress);
+        let due_ms = entries.first().map_or(0, |entry| entry.due_ms);
+        let mut slot = Self::open_slot(due_ms, entries, progress);
         self.read_cancellations(&mut slot)?;
+
         let mut count = slot.entries.len();
         if !slot.cancellations.is_empty() || self.deliverer.has_deletions() {
             self.for_each_record(slot.entries.iter(), |record| {
@@ -411,49 +446,53 @@ impl TimerMessageService {
         Ok(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// Calls `each` with the records of these units that the log still has.
+    /// Calls `visit` with the record of each entry, skipping records that are no longer in the log.
     fn for_each_record<'a>(
         &self,
-        units: impl Iterator<Item = &'a TimerIndexEntry>,
-        mut each: impl FnMut(&MessageRecordView<'_>),
+        entries: impl Iterator<Item = &'a TimerIndexEntry>,
+        mut visit: impl FnMut(&MessageRecordView<'_>),
     ) -> Result<(), ReadError> {
-        let places: Vec<_> = units.map(place).collect();
-        let mut rest = places.as_slice();
+        let locations: Vec<_> = entries.map(place).collect();
+        let mut remaining = locations.as_slice();
         let mut bytes = Vec::new();
-        while !rest.is_empty() {
-            let (batch, others) = rest.split_at(batch_len(rest.iter().map(|place| place.1)));
-            rest = others;
+
+        while !remaining.is_empty() {
+            let count = batch_len(remaining.iter().map(|(_, size)| *size));
+            let (batch, rest) = remaining.split_at(count);
+            remaining = rest;
+
             bytes.clear();
-            let records = self.store.read_records(batch, &mut bytes)?;
-            for record in records.into_iter().flatten() {
-                if let Ok(record) = MessageRecordView::parse(&bytes[record]) {
-                    each(&record);
+            let ranges = self.store.read_records(batch, &mut bytes)?;
+            for range in ranges.into_iter().flatten() {
+                if let Ok(record) = MessageRecordView::parse(&bytes[range]) {
+                    visit(&record);
                 }
             }
         }
         Ok(())
     }
 
-    /// The number of waiting messages of each of these topics that has any. The index contains only
-    /// the hashes of the topics. `None` while the index is not open.
+    /// The number of waiting messages for each of `topics` that has any. The caller supplies the
+    /// names, because the index holds only their hashes. Returns `None` if the index is not open.
     pub fn waiting<'a>(
         &self,
         topics: impl Iterator<Item = &'a str>,
     ) -> Option<Vec<(&'a str, i64)>> {
         let index = self.index.lock();
-        let waiting = index.as_ref()?.waiting();
+        let counts_by_hash = index.as_ref()?.waiting();
         drop(index);
-        let count = |topic| waiting.get(&java_string_hash(topic)).copied();
+        let count = |topic| counts_by_hash.get(&java_string_hash(topic)).copied();
         let counts = topics.filter_map(|topic| Some((topic, count(topic)?)));
         Some(counts.filter(|(_, count)| *count > 0).collect())
     }
 
-    /// The response to request 61.
+    /// Encodes the number of waiting messages per topic as the response to request code 61.
     pub fn encode_metrics<'a>(&self, topics: impl Iterator<Item = &'a str>) -> Option<String> {
         let waiting = self.waiting(topics)?;
         let now = self.clock.now_ms();
         let mut version = DataVersion::default();
         version.next_version(now);
+
         let counts: BTreeMap<&str, serde_json::Value> = waiting
             .into_iter()
             .map(|(topic, count)| {
@@ -463,71 +502,41 @@ impl TimerMessageService {
                 )
             })
             .collect();
-        let all = serde_json::json!({ "dataVersion": version, "timingCount": counts });
-        Some(all.to_string())
+
+        let response = serde_json::json!({ "dataVersion": version, "timingCount": counts });
+        Some(response.to_string())
     }
 
+    /// Reads the record at `phy_offset` and returns its index entry, if it is a timer record.
     fn record(&self, phy_offset: u64) -> Result<Option<TimerIndexEntry>, ReadError> {
         let record = self.store.record_at_known(phy_offset)?;
         Ok(record.and_then(|record| Some(TimerIndexEntry::from_record(&record)?.0)))
     }
 
-    /// Continues where this broker or Apache's broker stopped.
+    /// Opens the index and the progress files, resuming where this broker or Apache's broker
+    /// stopped.
     fn open(&self) -> std::io::Result<TimerWorkerState> {
-        let power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
+        let was_power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
         let upstream_files = ApacheTimerWheelFiles::new(&self.root);
         let checkpoint = upstream_files.checkpoint()?;
         let dir = timer_dir(&self.root);
-        let (mut files, known) = TimerProgressFiles::open(&dir, power_lost, checkpoint.as_ref())?;
-        let (index, progress) = match (known, checkpoint) {
-            (Some(known), _) => (TimerIndex::open(dir, known.read_time_ms)?, known),
-            (None, checkpoint) => {
+        let (mut files, saved_progress) =
+            TimerProgressFiles::open(&dir, was_power_lost, checkpoint.as_ref())?;
+
+        let (index, progress) = match saved_progress {
+            Some(progress) => (TimerIndex::open(dir, progress.read_time_ms)?, progress),
+            None => {
                 let mut index = TimerIndex::open(dir, i64::MIN)?;
-                index.clear()?;
-                let has_checkpoint = checkpoint.is_some();
-                let checkpoint = checkpoint.unwrap_or_default();
-                let failure = Cell::new(None);
-                let of_record = |phy_offset, _| {
-                    self.record(phy_offset).unwrap_or_else(|error| {
-                        failure.set(Some(error));
-                        None
-                    })
-                };
-                let (mut units, read_time_ms) =
-                    upstream_files.read(checkpoint.last_read_time_ms, &of_record)?;
-                if let Some(error) = failure.take() {
-                    return Err(error.into());
-                }
-                if self.settings.rocksdb_enabled || !has_checkpoint {
-                    // The whole timer topic is read instead.
-                    units.clear();
-                }
-                index.add(&units)?;
-                index.sync()?;
-                if !units.is_empty() {
-                    tracing::info!(
-                        messages = units.len(),
-                        "timer messages of upstream are taken over"
-                    );
-                }
-                // Upstream's `TimerMessageStore.recover` uses the lower of the two offsets, too.
-                let queue_offset = match checkpoint.master_timer_queue_offset {
-                    _ if self.settings.rocksdb_enabled => 0,
-                    0 => checkpoint.timer_queue_offset,
-                    masters => checkpoint.timer_queue_offset.min(masters),
-                };
-                let progress = TimerDeliveryProgress {
-                    read_time_ms,
-                    queue_offset,
-                    ..TimerDeliveryProgress::default()
-                };
+                let progress = self.import_timer_wheel(&mut index, &upstream_files, checkpoint)?;
                 files.sync(&progress)?;
                 files.save(&progress)?;
                 (index, progress)
             }
         };
+
         *self.index.lock() = Some(index);
         *self.progress.lock() = progress;
+
         Ok(TimerWorkerState {
             progress_files: files,
             apache_wheel_files: upstream_files,
@@ -552,126 +561,235 @@ impl TimerMessageService {
         })
     }
 
+    /// Replaces the content of `index` with the waiting messages of Apache's timer wheel, and
+    /// returns the progress from which to continue.
+    fn import_timer_wheel(
+        &self,
+        index: &mut TimerIndex,
+        wheel_files: &ApacheTimerWheelFiles,
+        checkpoint: Option<TimerCheckpoint>,
+    ) -> std::io::Result<TimerDeliveryProgress> {
+        index.clear()?;
+        let has_checkpoint = checkpoint.is_some();
+        let checkpoint = checkpoint.unwrap_or_default();
+
+        // The callback cannot return an error, so it leaves the error in `read_error`.
+        let read_error = Cell::new(None);
+        let entry_at = |phy_offset, _| {
+            self.record(phy_offset).unwrap_or_else(|error| {
+                read_error.set(Some(error));
+                None
+            })
+        };
+        let (mut entries, read_time_ms) =
+            wheel_files.read(checkpoint.last_read_time_ms, &entry_at)?;
+        if let Some(error) = read_error.take() {
+            return Err(error.into());
+        }
+
+        if self.settings.rocksdb_enabled || !has_checkpoint {
+            // The wheel cannot be relied on, so the whole timer topic is read instead.
+            entries.clear();
+        }
+        index.add(&entries)?;
+        index.sync()?;
+        if !entries.is_empty() {
+            tracing::info!(
+                messages = entries.len(),
+                "timer messages of upstream are taken over"
+            );
+        }
+
+        // Upstream's `TimerMessageStore.recover` also uses the lower of the two offsets.
+        let queue_offset = match checkpoint.master_timer_queue_offset {
+            _ if self.settings.rocksdb_enabled => 0,
+            0 => checkpoint.timer_queue_offset,
+            master_offset => checkpoint.timer_queue_offset.min(master_offset),
+        };
+        Ok(TimerDeliveryProgress {
+            read_time_ms,
+            queue_offset,
+            ..TimerDeliveryProgress::default()
+        })
+    }
+
     fn with_index<T>(
         &self,
-        what: impl FnOnce(&mut TimerIndex) -> std::io::Result<T>,
+        operation: impl FnOnce(&mut TimerIndex) -> std::io::Result<T>,
     ) -> Result<T, DueMessageDeliveryError> {
         let mut index = self.index.lock();
         let index = index
             .as_mut()
             .ok_or(DueMessageDeliveryError::TimerIndexClosed)?;
-        what(index).map_err(DueMessageDeliveryError::TimerIndex)
+        operation(index).map_err(DueMessageDeliveryError::TimerIndex)
     }
 
-    /// One step of all tasks of the thread.
+    /// Runs one step of the worker: applies the inputs from other threads, indexes new records,
+    /// delivers due messages, copies messages out of an expiring segment, and saves the progress.
     fn step(
         &self,
         work: &mut TimerWorkerState,
     ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
-        let (target, in_doubt, heard, expiring, begins_at) = {
-            let mut inbox = self.inbox.lock();
-            if inbox.destination.is_none() || inbox.end_offsets_at_promotion.is_some() {
-                // The delivery has ended, even if it has begun again since.
-                work.destination = None;
-            }
-            (
-                inbox.destination.clone(),
-                std::mem::take(&mut inbox.may_have_lost_deliveries),
-                inbox.peer_progress.take_if(|_| work.destination.is_none()),
-                inbox.expiring_commit_log_range.take(),
-                inbox.end_offsets_at_promotion.take(),
-            )
-        };
+        // Bring the progress up to date with what has happened since the last step.
+        let inputs = self.take_inputs(work);
         self.check_index(work)?;
-        if in_doubt {
+        if inputs.may_have_lost_deliveries {
             work.settle(self.store.confirm_offset());
             self.resume_from(work, work.confirmed_progress.1)?;
         }
-        // Older progress is kept until the local log reaches it. Under load newer progress would
-        // always be too far ahead.
-        let proven = heard.filter(|heard| heard.required_phy_offset <= self.store.confirm_offset());
-        work.pending_peer_progress = proven.or(work.pending_peer_progress).or(heard);
-        if let Some(heard) = work.pending_peer_progress
-            && heard.required_phy_offset <= self.store.confirm_offset()
-        {
-            work.pending_peer_progress = None;
-            if work.destination.is_none() && !heard.is_behind(&work.progress) {
-                work.peer_progress = heard.progress;
-                self.sync_from_master(work)?;
-            }
-        }
-        if let Some(end) = begins_at {
+        self.follow_peer(work, inputs.peer_progress)?;
+        if let Some(end) = inputs.end_offsets_at_promotion {
             work.rewind_to(end);
         }
-        let delivers = target.is_some();
-        if delivers && work.destination.is_none() {
+
+        let is_delivering = inputs.destination.is_some();
+        let is_master = matches!(inputs.destination, Some(DueMessageDestination::OwnLog));
+        if is_delivering && work.destination.is_none() {
             self.resume_from(work, work.progress)?;
         }
-        // A slave that acts for its master does not copy messages to the end of its log.
-        let is_master = matches!(target, Some(DueMessageDestination::OwnLog));
-        work.destination = target;
-        let _delivering = delivers.then(|| self.delivery_lock.lock());
-        if delivers && self.inbox.lock().destination.is_none() {
+        work.destination = inputs.destination;
+
+        // Check the inbox again under the lock, because `end_delivery` may have returned meanwhile.
+        let _delivery_guard = is_delivering.then(|| self.delivery_lock.lock());
+        if is_delivering && self.inbox.lock().destination.is_none() {
             return Ok(ServiceNextStepSchedule::Again);
         }
+
+        let expiring_range = inputs.expiring_commit_log_range;
         let now = self.clock.now_ms();
-        if delivers && now < work.progress.read_time_ms {
-            // A short wait costs less than a new index on every member.
+        if is_delivering && now < work.progress.read_time_ms {
+            // The clock is behind the progress. If the gap is small, waiting costs less than
+            // rebuilding the index on every member. The expiring range is kept for the next step.
             if now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms {
                 let mut inbox = self.inbox.lock();
                 inbox.expiring_commit_log_range =
-                    inbox.expiring_commit_log_range.take().or(expiring);
+                    inbox.expiring_commit_log_range.take().or(expiring_range);
                 return Ok(ServiceNextStepSchedule::At(work.progress.read_time_ms));
             }
             self.clock_set_back(work, now)?;
         }
+
         let queue = self.store.find_queue(TIMER_TOPIC, 0);
-        let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
-        let (horizon, complete_until) =
-            *work.timer_topic_max_offset_sample.get_or_insert((end, now));
-        let more = self.index_arrivals(work, now)?;
+        let (queue_start, queue_end) =
+            queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
+        let (sampled_end, sampled_at) = *work
+            .timer_topic_max_offset_sample
+            .get_or_insert((queue_end, now));
+        let has_unindexed = self.index_arrivals(work, now)?;
+
+        // Deliver only when the index has reached the sampled end, and so has all recalls up to the
+        // sample's time. Until then, the arrival of the missing records wakes this thread.
         let mut next = ServiceNextStepSchedule::Idle;
-        // Otherwise the arrival of the missing records wakes this thread.
-        if work.indexed_queue_offset.max(min) >= horizon.min(end) {
+        if work.indexed_queue_offset.max(queue_start) >= sampled_end.min(queue_end) {
             work.timer_topic_max_offset_sample = None;
             if let Some(target) = work.destination.clone() {
-                next = self.deliver_due(work, complete_until.min(now), now, &target)?;
+                next = self.deliver_due(work, sampled_at.min(now), now, &target)?;
             }
         }
-        if is_master && end > 0 {
+        if is_master && queue_end > 0 {
             self.deliverer.note_progress(&work.to_log(work.progress));
         }
-        if more {
+
+        // A slave that acts for its master does not copy messages to the end of its log.
+        let has_copied = is_master && self.copy_expiring(work, expiring_range, has_unindexed)?;
+        if has_unindexed || has_copied {
             next = ServiceNextStepSchedule::Again;
         }
-        // A slot that is being delivered must not be changed, and earlier copies must be in the
-        // index first.
-        if is_master && work.current_slot.is_none() {
-            let is_indexed =
-                !more && self.store.confirm_offset() >= work.last_rolled_end_phy_offset;
-            match expiring {
-                Some(log) if is_indexed && work.entries_to_roll.is_empty() => {
-                    self.plan_copies(work, log)?
-                }
-                _ => {}
-            }
-            if !work.entries_to_roll.is_empty() {
-                self.copy_batch(work)?;
-                next = ServiceNextStepSchedule::Again;
-            }
-        }
-        if let Some(sync_at) = self.save(work)? {
-            let sync_at = now + i64::try_from(sync_at.as_millis()).unwrap_or(i64::MAX);
-            next = match next {
-                ServiceNextStepSchedule::Idle => ServiceNextStepSchedule::At(sync_at),
-                ServiceNextStepSchedule::At(at) => ServiceNextStepSchedule::At(at.min(sync_at)),
-                sooner => sooner,
-            };
-        }
-        Ok(next)
+
+        let Some(save_delay) = self.save(work)? else {
+            return Ok(next);
+        };
+        let save_at = now + i64::try_from(save_delay.as_millis()).unwrap_or(i64::MAX);
+        Ok(match next {
+            ServiceNextStepSchedule::Idle => ServiceNextStepSchedule::At(save_at),
+            ServiceNextStepSchedule::At(due_at) => ServiceNextStepSchedule::At(due_at.min(save_at)),
+            sooner => sooner,
+        })
     }
 
-    /// Uses the progress of the master. This log is a copy of the master's log.
+    /// Takes the inputs for this step out of the inbox. The destination stays in the inbox, and so
+    /// does a peer's progress while this broker delivers.
+    fn take_inputs(&self, work: &mut TimerWorkerState) -> TimerInbox {
+        let mut inbox = self.inbox.lock();
+        if inbox.destination.is_none() || inbox.end_offsets_at_promotion.is_some() {
+            // Delivery has stopped since the last step, even if it has been restarted since.
+            work.destination = None;
+        }
+
+        TimerInbox {
+            destination: inbox.destination.clone(),
+            may_have_lost_deliveries: std::mem::take(&mut inbox.may_have_lost_deliveries),
+            peer_progress: if work.destination.is_none() {
+                inbox.peer_progress.take()
+            } else {
+                None
+            },
+            expiring_commit_log_range: inbox.expiring_commit_log_range.take(),
+            end_offsets_at_promotion: inbox.end_offsets_at_promotion.take(),
+        }
+    }
+
+    /// Adopts a peer's progress once the local log has reached the position that it requires.
+    /// `latest` is the progress that has been received since the last step, if any.
+    fn follow_peer(
+        &self,
+        work: &mut TimerWorkerState,
+        latest: Option<PeerBrokerTimerProgress>,
+    ) -> Result<(), DueMessageDeliveryError> {
+        let is_usable = |peer: &PeerBrokerTimerProgress| {
+            peer.required_phy_offset <= self.store.confirm_offset()
+        };
+
+        // Pending progress is not replaced by newer progress that is unusable, too. Under load, the
+        // newest progress would always be ahead of the local log.
+        work.pending_peer_progress = latest
+            .filter(is_usable)
+            .or(work.pending_peer_progress)
+            .or(latest);
+        let Some(peer) = work.pending_peer_progress.filter(is_usable) else {
+            return Ok(());
+        };
+        work.pending_peer_progress = None;
+
+        if work.destination.is_none() && !peer.is_behind(&work.progress) {
+            work.peer_progress = peer.progress;
+            self.sync_from_master(work)?;
+        }
+        Ok(())
+    }
+
+    /// Copies one batch of waiting messages out of the part of the log that retention wants to
+    /// delete. Returns whether it processed a batch.
+    fn copy_expiring(
+        &self,
+        work: &mut TimerWorkerState,
+        expiring_range: Option<Range<u64>>,
+        has_unindexed: bool,
+    ) -> Result<bool, DueMessageDeliveryError> {
+        // A slot that is being delivered must not be changed.
+        if work.current_slot.is_some() {
+            return Ok(false);
+        }
+
+        // Earlier copies must be in the index before new ones are planned.
+        let is_index_complete =
+            !has_unindexed && self.store.confirm_offset() >= work.last_rolled_end_phy_offset;
+        if let Some(range) = expiring_range
+            && is_index_complete
+            && work.entries_to_roll.is_empty()
+        {
+            self.plan_copies(work, range)?;
+        }
+
+        if work.entries_to_roll.is_empty() {
+            return Ok(false);
+        }
+        self.copy_batch(work)?;
+        Ok(true)
+    }
+
+    /// Adopts the master's progress from `work.peer_progress`. The local log is a copy of the
+    /// master's.
     fn sync_from_master(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let progress = TimerDeliveryProgress {
             queue_offset: work
@@ -680,61 +798,67 @@ impl TimerMessageService {
                 .min(work.indexed_queue_offset),
             ..work.peer_progress
         };
+
         if progress.read_time_ms < work.progress.read_time_ms
             || progress.rollbacks != work.progress.rollbacks
         {
-            // The master's clock was set back, or a new master has older progress. The index lacks
-            // messages that counted as delivered.
+            // The master's clock was set back, or a new master has older progress. The index then
+            // lacks messages that were considered delivered and are now waiting again.
             tracing::info!("the master's timers are behind: the timer topic is read again");
             return self.rebuild_index(work, progress);
         }
+
         self.with_index(|index| index.skip_until(progress.read_time_ms))?;
         work.advance(0, progress);
         Ok(())
     }
 
-    /// Rebuilds the index if the log has lost records that are in it. Their units would hide the
-    /// messages that they have replaced, and name positions that other records have now.
+    /// Rebuilds the index if the log has lost records that are indexed. Their entries would hide
+    /// the messages that they replaced, and would point to positions that now hold other records.
     fn check_index(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let truncations = Some(self.store.truncation_count());
         if work.seen_log_truncation_count == truncations {
             return Ok(());
         }
-        let store = &self.store;
-        // Progress must not wait for positions that are cut off.
-        let end = store.appended_offset();
+
+        // Progress must not wait for log positions that have been truncated.
+        let log_end = self.store.appended_offset();
         work.unconfirmed_progress
-            .retain(|(needed, _)| *needed <= end);
-        (work.delivered_end_phy_offset, work.confirmed_progress.0) = (
-            work.delivered_end_phy_offset.min(end),
-            work.confirmed_progress.0.min(end),
-        );
-        let is_lost = |unit: &TimerIndexEntry| {
-            let position = unit.phy_offset;
-            // A dledger member that starts does not know yet how much of its log is committed.
-            let is_hidden = store.is_raft_log()
-                && (store.confirm_offset()..store.appended_offset()).contains(&position);
-            let is_it = |own: TimerIndexEntry| (own.due_ms, own.size) == (unit.due_ms, unit.size);
-            // A record that cannot be read may be lost, and a needless rebuild loses nothing.
-            position >= store.min_phy_offset()
-                && !is_hidden
-                && !self
-                    .record(position)
-                    .is_ok_and(|own| own.is_some_and(is_it))
-        };
-        if self
-            .with_index(|index| Ok(index.newest()))?
-            .is_some_and(|unit| is_lost(&unit))
-        {
+            .retain(|(required_offset, _)| *required_offset <= log_end);
+        work.delivered_end_phy_offset = work.delivered_end_phy_offset.min(log_end);
+        work.confirmed_progress.0 = work.confirmed_progress.0.min(log_end);
+
+        let newest_entry = self.with_index(|index| Ok(index.newest()))?;
+        if newest_entry.is_some_and(|entry| self.is_record_lost(&entry)) {
             tracing::warn!("the timer index does not fit the log: the timer topic is read again");
             self.rebuild_index(work, work.progress)?;
         }
+
         work.seen_log_truncation_count = truncations;
         Ok(())
     }
 
-    /// Empties the index, so that the whole timer topic is read again. `delivered` says which of
-    /// its messages need not wait any more.
+    /// Whether the record of an index entry is gone from the log for a reason other than retention.
+    fn is_record_lost(&self, entry: &TimerIndexEntry) -> bool {
+        let store = &self.store;
+        let position = entry.phy_offset;
+
+        // A starting dledger member does not know yet how much of its log is committed.
+        let is_unconfirmed = store.is_raft_log()
+            && (store.confirm_offset()..store.appended_offset()).contains(&position);
+        if position < store.min_phy_offset() || is_unconfirmed {
+            return false;
+        }
+
+        match self.record(position) {
+            Ok(Some(stored)) => stored.due_ms != entry.due_ms || stored.size != entry.size,
+            // An unreadable record may be lost, and a needless rebuild does no harm.
+            Ok(None) | Err(_) => true,
+        }
+    }
+
+    /// Empties the index, so that the whole timer topic is read again. `delivered` identifies the
+    /// messages that need not be delivered again.
     fn rebuild_index(
         &self,
         work: &mut TimerWorkerState,
@@ -747,6 +871,7 @@ impl TimerMessageService {
             queue_offset: 0,
             ..delivered
         };
+
         // From now on the files must not count any record as indexed.
         self.with_index(|index| {
             work.progress_files.sync(&progress)?;
@@ -754,15 +879,12 @@ impl TimerMessageService {
             *self.progress.lock() = progress;
             index.clear()
         })?;
-        (
-            work.delivered_end_phy_offset,
-            work.last_rolled_end_phy_offset,
-        ) = (0, 0);
-        (
-            work.confirmed_progress,
-            work.written_progress,
-            work.fsynced_progress,
-        ) = ((0, progress), progress, progress);
+
+        work.delivered_end_phy_offset = 0;
+        work.last_rolled_end_phy_offset = 0;
+        work.confirmed_progress = (0, progress);
+        work.written_progress = progress;
+        work.fsynced_progress = progress;
         self.resume_from(work, progress)
     }
 
@@ -777,11 +899,13 @@ impl TimerMessageService {
             *index = TimerIndex::open(dir, progress.read_time_ms)?;
             Ok(())
         })?;
+
         work.unconfirmed_progress.clear();
         if progress != work.confirmed_progress.1 {
             work.unconfirmed_progress
                 .push_back((work.delivered_end_phy_offset, progress));
         }
+
         work.pending_checkpoint = None;
         work.current_slot = None;
         work.timer_topic_max_offset_sample = None;
@@ -792,38 +916,43 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// All messages that are due before the clock's former time are already delivered, and must not
-    /// be delivered again. Messages that are sent from now on may be due in the same period and
-    /// have to wait.
+    /// Handles a clock that was set back to before the current progress.
+    ///
+    /// Messages that were due before the clock's former time have been delivered, and must not be
+    /// delivered again. Messages sent from now on may be due in that same period, and have to wait.
     fn clock_set_back(
         &self,
         work: &mut TimerWorkerState,
         now: i64,
     ) -> Result<(), DueMessageDeliveryError> {
-        let delivered = work.progress.read_time_ms;
+        let former_time_ms = work.progress.read_time_ms;
         tracing::warn!(
-            seconds = (delivered - now) / 1000,
+            seconds = (former_time_ms - now) / 1000,
             "the clock was set back: timer messages wait for the time that it shows"
         );
+
         let mut progress = work.progress;
         progress.queue_offset = progress.queue_offset.max(work.peer_progress.queue_offset);
-        // Read first: a record that arrives meanwhile lies behind it.
-        let confirmed = self.store.confirm_offset();
+
+        // Find the log position from which records count as sent after the rollback. Read the
+        // confirm offset first, so that a record that arrives meanwhile lies after it.
+        let confirm_offset = self.store.confirm_offset();
         let offset = progress
             .queue_offset
             .max(self.store.min_offset(TIMER_TOPIC, 0));
-        let unread = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
-        let log_end = unread
+        let unindexed = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+        let log_end = unindexed
             .first()
-            .map_or(confirmed, |(position, ..)| position.unsigned_abs());
+            .map_or(confirm_offset, |(position, ..)| position.unsigned_abs());
+
         let precision = self.settings.precision_ms;
         progress.roll_back_clock(now.div_euclid(precision) * precision, log_end);
         work.peer_progress = progress;
         self.rebuild_index(work, progress)
     }
 
-    /// Reads new records of the timer topic into the index. Messages that are overdue are delivered
-    /// at once. Returns whether there are more records.
+    /// Reads one batch of new records from the timer topic into the index. Overdue messages are
+    /// delivered immediately instead. Returns whether more records remain.
     fn index_arrivals(
         &self,
         work: &mut TimerWorkerState,
@@ -832,99 +961,105 @@ impl TimerMessageService {
         let Some(queue) = self.store.find_queue(TIMER_TOPIC, 0) else {
             return Ok(false);
         };
-        let min = queue.min_offset();
-        let max = queue.max_offset();
-        let unit = |offset| -> Result<_, ReadError> {
-            let units = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
-            Ok(units.first().map(|(position, ..)| position.unsigned_abs()))
+        let min_offset = queue.min_offset();
+        let max_offset = queue.max_offset();
+        self.restart_indexing_if_truncated(work, min_offset)?;
+
+        let start_offset = work.indexed_queue_offset.max(min_offset);
+        if start_offset >= max_offset {
+            return Ok(false);
+        }
+        let locations = self.visible_batch(start_offset)?;
+        let Some(&(last_position, last_size)) = locations.last() else {
+            return Ok(false);
         };
-        if let Some((offset, position)) = work.last_indexed_record
-            && offset >= min
-            && unit(offset)? != Some(position)
-        {
-            tracing::warn!("the log was cut back: the timer topic is read again");
-            work.indexed_queue_offset = min;
-            work.last_indexed_record = None;
-        }
-        let from = work.indexed_queue_offset.max(min);
-        if from >= max {
-            return Ok(false);
-        }
-        let units = self
-            .store
-            .query_consume_queue(TIMER_TOPIC, 0, from, BATCH_MESSAGES)?;
-        // A record is in its queue a moment before it is visible. Then its arrival wakes this
-        // thread again.
-        let places: Vec<(u64, u32)> = units
-            .iter()
-            .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs()))
-            .take_while(|(position, size)| self.store.is_visible(*position, *size))
-            .collect();
-        let places = &places[..batch_len(places.iter().map(|place| place.1))];
-        if places.is_empty() {
-            return Ok(false);
-        }
+
         let mut bytes = Vec::new();
-        let records = self.store.read_records(places, &mut bytes)?;
-        let mut waiting = Vec::new();
-        let mut late = Vec::new();
-        let mut gone = 0;
-        for (record, offset) in records.into_iter().zip(from..) {
-            let found = record.and_then(|place| {
-                let record = &bytes[place];
-                Some((record, TimerIndexEntry::from_record(record)?))
-            });
-            let Some((record, (unit, replaced))) = found else {
-                gone += 1;
-                continue;
-            };
-            if work.is_delivered(offset, &unit) {
-                continue;
-            }
-            if work.destination.is_none() || unit.due_ms >= work.progress.read_time_ms {
-                waiting.extend(replaced);
-                waiting.push(unit);
-            } else {
-                late.push((unit.kind, record));
-            }
-        }
-        if gone > 0 {
-            tracing::error!(
-                gone,
-                "timer messages are gone from the log, or have no time"
-            );
-        }
-        let due = self.restore_overdue(&late, now)?;
-        let cursor = from + i64::try_from(places.len()).unwrap_or(0);
+        let ranges = self.store.read_records(&locations, &mut bytes)?;
+        let records = ranges.into_iter().map(|range| Some(&bytes[range?]));
+        let arrivals = work.classify_arrivals(records, start_offset);
+        let overdue_messages = self.restore_overdue(&arrivals.overdue, now)?;
+
+        // A broker that does not deliver must not advance its progress past the master's.
+        let end_offset = start_offset + i64::try_from(locations.len()).unwrap_or(0);
         let queue_offset = match work.destination {
-            Some(_) => cursor,
-            None => cursor.min(work.peer_progress.queue_offset),
+            Some(_) => end_offset,
+            None => end_offset.min(work.peer_progress.queue_offset),
         };
         let progress = TimerDeliveryProgress {
             queue_offset: queue_offset.max(work.progress.queue_offset),
             ..work.progress
         };
-        let end = match &work.destination {
-            Some(target) => self
-                .deliverer
-                .deliver(&due, &work.to_log(progress), target)?,
+        let delivered_end = match &work.destination {
+            Some(target) => {
+                self.deliverer
+                    .deliver(&overdue_messages, &work.to_log(progress), target)?
+            }
             None => 0,
         };
-        self.with_index(|index| index.add(&waiting))?;
-        work.indexed_queue_offset = cursor;
-        let (last, size) = places[places.len() - 1];
-        work.last_indexed_record = Some((cursor - 1, last));
-        work.advance(end.max(last + u64::from(size)), progress);
-        Ok(work.indexed_queue_offset < max)
+
+        self.with_index(|index| index.add(&arrivals.waiting))?;
+        work.indexed_queue_offset = end_offset;
+        work.last_indexed_record = Some((end_offset - 1, last_position));
+        work.advance(
+            delivered_end.max(last_position + u64::from(last_size)),
+            progress,
+        );
+        Ok(work.indexed_queue_offset < max_offset)
     }
 
-    /// The messages among these records, which are too late for the index, without recalled ones.
+    /// Restarts indexing at `min_offset` if the last indexed record is no longer at its queue
+    /// offset, which means that the log was truncated.
+    fn restart_indexing_if_truncated(
+        &self,
+        work: &mut TimerWorkerState,
+        min_offset: i64,
+    ) -> Result<(), ReadError> {
+        let Some((offset, indexed_position)) = work.last_indexed_record else {
+            return Ok(());
+        };
+        if offset < min_offset {
+            return Ok(());
+        }
+
+        let entries = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+        let current_position = entries
+            .first()
+            .map(|(position, ..)| position.unsigned_abs());
+        if current_position != Some(indexed_position) {
+            tracing::warn!("the log was cut back: the timer topic is read again");
+            work.indexed_queue_offset = min_offset;
+            work.last_indexed_record = None;
+        }
+        Ok(())
+    }
+
+    /// The log positions and sizes of one batch of visible records in the timer topic, from
+    /// `start_offset` on.
+    fn visible_batch(&self, start_offset: i64) -> Result<Vec<(u64, u32)>, ReadError> {
+        let entries =
+            self.store
+                .query_consume_queue(TIMER_TOPIC, 0, start_offset, BATCH_MESSAGES)?;
+
+        // A record is in its queue a moment before it is visible. Its arrival will wake this thread.
+        let mut locations: Vec<(u64, u32)> = entries
+            .iter()
+            .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs()))
+            .take_while(|(position, size)| self.store.is_visible(*position, *size))
+            .collect();
+        let count = batch_len(locations.iter().map(|(_, size)| *size));
+        locations.truncate(count);
+        Ok(locations)
+    }
+
+    /// Prepares overdue records, which arrived too late for the index, for delivery. Messages that
+    /// are recalled within `records` are left out.
     fn restore_overdue<'a>(
         &self,
         records: &[(TimerRecordKind, &'a [u8])],
         now: i64,
     ) -> Result<Vec<DueDelayedMessage<'a>>, ReadError> {
-        let mut cancellations = RecalledOrSupersededTimers::default();
+        let mut cancellations = Cancellations::default();
         let mut messages = Vec::with_capacity(records.len());
         for (kind, record) in records {
             match MessageRecordView::parse(record) {
@@ -935,19 +1070,21 @@ impl TimerMessageService {
                 Err(error) => tracing::error!(%error, "a timer message cannot be read; dropped"),
             }
         }
+
         messages.retain(|message| !cancellations.covers(message.properties));
         let restore = |message| self.restore(message, now).transpose();
         messages.into_iter().filter_map(restore).collect()
     }
 
-    /// Whether the key index has a later record of this message: its delivery, its recall, or a
-    /// copy that waits instead of it (upstream `Timeline`).
+    /// Whether the key index has a later record for this message: its delivery, its recall, or a
+    /// copy that waits in its place (upstream `Timeline`).
     fn is_superseded(&self, message: &MessageRecordView<'_>) -> Result<bool, ReadError> {
         let text = |name| std::str::from_utf8(message.property(name)?).ok();
         let (Some(key), Some(topic)) = (text(property::UNIQ_KEY), text(property::REAL_TOPIC))
         else {
             return Ok(false);
         };
+
         let is_successor = |other: MessageRecordView<'_>| {
             let has_same = |name| other.property(name) == message.property(name);
             other.physical_offset > message.physical_offset
@@ -955,9 +1092,12 @@ impl TimerMessageService {
                 && has_same(TIMER_OUT_MS)
                 && (other.topic == topic.as_bytes() || has_same(property::REAL_TOPIC))
         };
-        for topic in [topic, TIMER_TOPIC] {
-            let found = self.store.query(topic, key, usize::MAX, 0, i64::MAX)?;
-            let mut records = found.records.iter();
+
+        for queried_topic in [topic, TIMER_TOPIC] {
+            let matches = self
+                .store
+                .query(queried_topic, key, usize::MAX, 0, i64::MAX)?;
+            let mut records = matches.records.iter();
             if records.any(|record| MessageRecordView::parse(record).is_ok_and(is_successor)) {
                 return Ok(true);
             }
@@ -965,7 +1105,8 @@ impl TimerMessageService {
         Ok(false)
     }
 
-    /// Delivers one batch of the messages that are due at the time `complete_until`.
+    /// Delivers one batch of the messages that are due by `complete_until`, the time up to which
+    /// the index has all recalls.
     fn deliver_due(
         &self,
         work: &mut TimerWorkerState,
@@ -975,27 +1116,32 @@ impl TimerMessageService {
     ) -> Result<ServiceNextStepSchedule, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
         // A slot is delivered when the next one begins, so no message is early.
-        let until = complete_until - precision;
+        let latest_slot_ms = complete_until - precision;
         let mut slot = match work.current_slot.take() {
             Some(slot) => slot,
-            None => match self.with_index(|index| index.take_due(until))? {
-                Some((due_ms, units)) => Self::open_slot(due_ms, units, &work.progress),
+            None => match self.with_index(|index| index.take_due(latest_slot_ms))? {
+                Some((due_ms, entries)) => Self::open_slot(due_ms, entries, &work.progress),
                 None => {
-                    let next = self.with_index(|index| Ok(index.next()))?;
-                    return Ok(next.map_or(ServiceNextStepSchedule::Idle, |next| {
-                        ServiceNextStepSchedule::At(next + precision)
-                    }));
+                    let next_slot_ms = self.with_index(|index| Ok(index.next()))?;
+                    return Ok(
+                        next_slot_ms.map_or(ServiceNextStepSchedule::Idle, |slot_ms| {
+                            ServiceNextStepSchedule::At(slot_ms + precision)
+                        }),
+                    );
                 }
             },
         };
+
         if let Err(error) = self.read_cancellations(&mut slot) {
             work.current_slot = Some(slot);
             return Err(error.into());
         }
+
+        // The new progress points at the first message after the batch, or else at the next slot.
         let count = batch_len(
             slot.entries[slot.delivered_count..]
                 .iter()
-                .map(|unit| unit.size),
+                .map(|entry| entry.size),
         );
         let (read_time_ms, delivered_phy_offset) =
             match slot.entries.get(slot.delivered_count + count) {
@@ -1011,19 +1157,21 @@ impl TimerMessageService {
         } else {
             work.progress
         };
-        let delivered = self.deliver_batch(&slot, count, now, &work.to_log(progress), target);
-        if let Ok(end) = delivered {
+
+        // Keep an unfinished slot for the next step, also if the delivery fails.
+        let result = self.deliver_batch(&slot, count, now, &work.to_log(progress), target);
+        if let Ok(end) = result {
             slot.delivered_count += count;
             work.advance(end, progress);
         }
         if slot.delivered_count < slot.entries.len() {
             work.current_slot = Some(slot);
         }
-        delivered.map(|_| ServiceNextStepSchedule::Again)
+        result.map(|_| ServiceNextStepSchedule::Again)
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
-    fn read_cancellations(&self, slot: &mut TimerMessagesDueAtSameTime) -> Result<(), ReadError> {
+    fn read_cancellations(&self, slot: &mut DueSlot) -> Result<(), ReadError> {
         self.for_each_record(slot.unread_cancellation_entries.iter(), |record| {
             slot.cancellations.add(record.properties);
         })?;
@@ -1031,25 +1179,30 @@ impl TimerMessageService {
         Ok(())
     }
 
+    /// Prepares the slot with these entries for delivery, leaving out what `progress` covers.
     fn open_slot(
         due_ms: i64,
-        units: Vec<TimerIndexEntry>,
+        entries: Vec<TimerIndexEntry>,
         progress: &TimerDeliveryProgress,
-    ) -> TimerMessagesDueAtSameTime {
-        let has_rolled = units
+    ) -> DueSlot {
+        // Recalls cancel messages. If the slot has copies, any record may also supersede an older
+        // copy.
+        let has_rolled = entries
             .iter()
-            .any(|unit| unit.kind == TimerRecordKind::Rolled);
+            .any(|entry| entry.kind == TimerRecordKind::Rolled);
         let may_cancel =
-            |unit: &&TimerIndexEntry| has_rolled || unit.kind == TimerRecordKind::Delete;
-        let unread_cancellations = units.iter().filter(may_cancel).copied().collect();
-        let is_open = |unit: &TimerIndexEntry| {
-            unit.kind != TimerRecordKind::Delete && !progress.is_delivered(due_ms, unit.phy_offset)
+            |entry: &&TimerIndexEntry| has_rolled || entry.kind == TimerRecordKind::Delete;
+        let unread_cancellations = entries.iter().filter(may_cancel).copied().collect();
+
+        let is_undelivered = |entry: &TimerIndexEntry| {
+            entry.kind != TimerRecordKind::Delete
+                && !progress.is_delivered(due_ms, entry.phy_offset)
         };
-        TimerMessagesDueAtSameTime {
+        DueSlot {
             due_ms,
-            entries: units.into_iter().filter(is_open).collect(),
+            entries: entries.into_iter().filter(is_undelivered).collect(),
             delivered_count: 0,
-            cancellations: RecalledOrSupersededTimers::default(),
+            cancellations: Cancellations::default(),
             unread_cancellation_entries: unread_cancellations,
         }
     }
@@ -1057,43 +1210,47 @@ impl TimerMessageService {
     /// Delivers the next `count` messages of a slot. `progress` includes them.
     fn deliver_batch(
         &self,
-        slot: &TimerMessagesDueAtSameTime,
+        slot: &DueSlot,
         count: usize,
         now: i64,
         progress: &DelayLevelAndTimerProgress,
         target: &DueMessageDestination,
     ) -> Result<u64, DueMessageDeliveryError> {
-        let places: &Vec<_> = &slot.entries[slot.delivered_count..][..count]
-            .iter()
-            .map(place)
-            .collect();
+        let batch = &slot.entries[slot.delivered_count..][..count];
+        let locations: Vec<_> = batch.iter().map(place).collect();
         let mut bytes = Vec::new();
-        let records = self.store.read_records(places, &mut bytes)?;
-        let mut due = Vec::with_capacity(records.len());
-        let mut gone = 0;
+        let ranges = self.store.read_records(&locations, &mut bytes)?;
+
+        let mut due_messages = Vec::with_capacity(ranges.len());
+        let mut missing_count = 0;
         let slot_ms = slot.due_ms.to_string();
-        for record in records {
-            let record = record.and_then(|place| MessageRecordView::parse(&bytes[place]).ok());
-            // If the log was truncated since then, there may be another record at this position.
-            let is_due = |record: &MessageRecordView<'_>| {
+        for range in ranges {
+            let record = range.and_then(|range| MessageRecordView::parse(&bytes[range]).ok());
+            // If the log was truncated after indexing, another record may be at this position.
+            let belongs_to_slot = |record: &MessageRecordView<'_>| {
                 record.topic == TIMER_TOPIC.as_bytes()
                     && record.property(TIMER_OUT_MS) == Some(slot_ms.as_bytes())
             };
-            match record.filter(is_due) {
+            match record.filter(belongs_to_slot) {
                 Some(record) if !slot.cancellations.covers(record.properties) => {
-                    due.extend(self.restore(record, now)?)
+                    due_messages.extend(self.restore(record, now)?)
                 }
                 Some(_) => {}
-                None => gone += 1,
+                None => missing_count += 1,
             }
         }
-        if gone > 0 {
-            tracing::error!(gone, "timer messages that are due are gone from the log");
+        if missing_count > 0 {
+            tracing::error!(
+                gone = missing_count,
+                "timer messages that are due are gone from the log"
+            );
         }
-        self.deliverer.deliver(&due, progress, target)
+
+        self.deliverer.deliver(&due_messages, progress, target)
     }
 
-    /// The message as consumers get it.
+    /// Prepares a timer record for delivery, with the properties that consumers see. Returns `None`
+    /// if it must not be delivered.
     fn restore<'a>(
         &self,
         record: MessageRecordView<'a>,
@@ -1102,6 +1259,7 @@ impl TimerMessageService {
         if self.settings.rocksdb_enabled && self.is_superseded(&record)? {
             return Ok(None);
         }
+
         let mut properties = record.properties.to_vec();
         if record.property(TIMER_ROLLED_FROM).is_some() {
             remove_property(&mut properties, TIMER_ROLLED_FROM);
@@ -1111,66 +1269,60 @@ impl TimerMessageService {
         };
         set(TIMER_ENQUEUE_MS, record.store_timestamp);
         set(TIMER_DEQUEUE_MS, now);
+
         Ok(self.deliverer.restore(record, Cow::Owned(properties)))
     }
 
-    /// Finds the waiting messages of a part of the log that should be deleted.
+    /// Queues the waiting messages in the range `log`, which retention wants to delete, for
+    /// copying.
     fn plan_copies(
         &self,
         work: &mut TimerWorkerState,
         log: Range<u64>,
     ) -> Result<(), DueMessageDeliveryError> {
-        let from = work.progress.read_time_ms;
-        let mut units = self.with_index(|index| index.only_in(from, log))?;
-        let bytes = units.iter().map(|unit| unit.size as usize).sum();
+        let read_time_ms = work.progress.read_time_ms;
+        let mut entries = self.with_index(|index| index.only_in(read_time_ms, log))?;
+
+        let bytes = entries.iter().map(|entry| entry.size as usize).sum();
         if let Err(error) = self
             .store
             .check_writable(AppendPriorityOnFullDisk::Essential, || bytes)
         {
-            // A part of the copies would free nothing, and take the room that consumers need.
+            // Copying only some messages would free nothing, and would use up the space that
+            // consumers need.
             tracing::error!(bytes, %error, "no room to copy timer messages out of the oldest commit log file: enlarge the volume");
             return Ok(());
         }
-        units.sort_unstable_by_key(|unit| unit.phy_offset);
+
+        entries.sort_unstable_by_key(|entry| entry.phy_offset);
         tracing::info!(
-            messages = units.len(),
+            messages = entries.len(),
             "waiting messages are copied out of a commit log file, so that it can be deleted"
         );
-        work.entries_to_roll = units.into();
+        work.entries_to_roll = entries.into();
         Ok(())
     }
 
-    /// Copies one batch of these messages to the end of the log.
+    /// Copies one batch of the messages that [`Self::plan_copies`] has queued to the end of the
+    /// log.
     fn copy_batch(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let progress = work.progress;
         work.entries_to_roll
-            .retain(|unit| !progress.is_delivered(unit.due_ms, unit.phy_offset));
-        let count = batch_len(work.entries_to_roll.iter().map(|unit| unit.size));
-        let places: Vec<_> = work.entries_to_roll.iter().take(count).map(place).collect();
+            .retain(|entry| !progress.is_delivered(entry.due_ms, entry.phy_offset));
+
+        let count = batch_len(work.entries_to_roll.iter().map(|entry| entry.size));
+        let locations: Vec<_> = work.entries_to_roll.iter().take(count).map(place).collect();
         let mut bytes = Vec::new();
-        let records = self.store.read_records(&places, &mut bytes)?;
-        let mut copies = Vec::with_capacity(records.len());
-        for (record, (position, _)) in records.into_iter().zip(&places) {
-            let Some(record) = record.and_then(|at| MessageRecordView::parse(&bytes[at]).ok())
+        let ranges = self.store.read_records(&locations, &mut bytes)?;
+
+        let mut copies = Vec::with_capacity(ranges.len());
+        for (range, (position, _)) in ranges.into_iter().zip(&locations) {
+            let Some(record) = range.and_then(|range| MessageRecordView::parse(&bytes[range]).ok())
             else {
                 tracing::error!(position, "a timer message is gone from the log");
                 continue;
             };
-            let mut properties = record.properties.to_vec();
-            let mut set = |name, value: String| {
-                set_property(&mut properties, name, value.as_bytes());
-            };
-            set(
-                TIMER_ROLL_TIMES,
-                roll_times(record.properties).saturating_add(1).to_string(),
-            );
-            set(TIMER_ROLLED_FROM, position.to_string());
-            if self.deliverer.is_of_deleted_topic(&record) {
-                // The copy would lie behind the deletion. This one only replaces the original in
-                // the index, and is never delivered, like a recall.
-                set(TIMER_DEL_UNIQKEY, format!("deleted at {position}"));
-            }
-            let properties = Cow::Owned(properties);
+            let properties = Cow::Owned(self.properties_for_copy(&record, *position));
             copies.push(DueMessageDeliverer::message(
                 TIMER_TOPIC,
                 0,
@@ -1178,34 +1330,58 @@ impl TimerMessageService {
                 properties,
             ));
         }
+
         let end = self.deliverer.store(&copies, None)?;
         work.entries_to_roll.drain(..count);
         work.last_rolled_end_phy_offset = work.last_rolled_end_phy_offset.max(end);
         Ok(())
     }
 
-    /// Stores the progress that is visible to consumers. Returns when to call it again, if there is
-    /// more to store.
+    /// The properties for the copy of `record`, which is at log position `position`.
+    fn properties_for_copy(&self, record: &MessageRecordView<'_>, position: u64) -> Vec<u8> {
+        let mut properties = record.properties.to_vec();
+        let mut set = |name, value: String| {
+            set_property(&mut properties, name, value.as_bytes());
+        };
+        set(
+            TIMER_ROLL_TIMES,
+            roll_times(record.properties).saturating_add(1).to_string(),
+        );
+        set(TIMER_ROLLED_FROM, position.to_string());
+
+        if self.deliverer.is_of_deleted_topic(record) {
+            // The copy lies after the topic's deletion in the log, so it would be delivered. Mark it
+            // as a recall, which replaces the original in the index but is never delivered.
+            set(TIMER_DEL_UNIQKEY, format!("deleted at {position}"));
+        }
+        properties
+    }
+
+    /// Saves the confirmed progress, and periodically syncs it to disk. If more remains to be
+    /// saved, returns the delay after which to call this again.
     fn save(
         &self,
         work: &mut TimerWorkerState,
     ) -> Result<Option<Duration>, DueMessageDeliveryError> {
         work.settle(self.store.confirm_offset());
-        let (_, settled) = work.confirmed_progress;
-        if settled != work.written_progress {
+        let (_, confirmed) = work.confirmed_progress;
+        if confirmed != work.written_progress {
             work.progress_files
-                .save(&settled)
+                .save(&confirmed)
                 .map_err(DueMessageDeliveryError::TimerProgress)?;
-            work.written_progress = settled;
-            *self.progress.lock() = settled;
+            work.written_progress = confirmed;
+            *self.progress.lock() = confirmed;
         }
-        if settled == work.fsynced_progress {
+
+        if confirmed == work.fsynced_progress {
             return Ok((!work.unconfirmed_progress.is_empty()).then_some(PROGRESS_POLL_INTERVAL));
         }
-        let since = self.clock.monotonic().saturating_sub(work.fsynced_at);
-        if since < SYNC_INTERVAL {
-            return Ok(Some(SYNC_INTERVAL - since));
+        let since_sync = self.clock.monotonic().saturating_sub(work.fsynced_at);
+        if since_sync < SYNC_INTERVAL {
+            return Ok(Some(SYNC_INTERVAL - since_sync));
         }
+
+        // Sync the progress only after the deliveries that it covers are flushed.
         let (end, progress) = *work
             .pending_checkpoint
             .get_or_insert(work.confirmed_progress);
@@ -1217,34 +1393,38 @@ impl TimerMessageService {
         Ok(Some(PROGRESS_POLL_INTERVAL))
     }
 
-    /// Syncs the index and the progress. The delivered messages are already on disk.
+    /// Syncs the index and the progress to disk. The deliveries that `progress` covers must already
+    /// be flushed.
     fn sync(
         &self,
         work: &mut TimerWorkerState,
-        settled: TimerDeliveryProgress,
+        progress: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
         self.with_index(TimerIndex::sync)?;
         work.progress_files
-            .sync(&settled)
+            .sync(&progress)
             .map_err(DueMessageDeliveryError::TimerProgress)?;
-        self.with_index(|index| index.delete_files_before(settled.read_time_ms))?;
+        self.with_index(|index| index.delete_files_before(progress.read_time_ms))?;
+
         work.pending_checkpoint = None;
-        work.fsynced_progress = settled;
+        work.fsynced_progress = progress;
         work.fsynced_at = self.clock.monotonic();
         Ok(())
     }
 
+    /// Saves and syncs the final progress at shutdown, unless its deliveries cannot be flushed in time.
     fn close(&self, mut work: TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         self.store.drive();
         work.settle(self.store.confirm_offset());
-        let (end, settled) = work.confirmed_progress;
+        let (end, confirmed) = work.confirmed_progress;
         if self.store.flushed_offset() < end && !self.store.wait_flushed(end, STOP_FLUSH_TIMEOUT) {
             return Ok(());
         }
+
         self.save(&mut work)?;
-        self.sync(&mut work, settled)?;
+        self.sync(&mut work, confirmed)?;
         if self.store.config().raft_log.is_none() {
-            self.write_for_upstream(&mut work, &settled)
+            self.write_for_upstream(&mut work, &confirmed)
                 .map_err(DueMessageDeliveryError::TimerWheelExport)?;
         }
         Ok(())
@@ -1255,43 +1435,52 @@ impl TimerMessageService {
     fn write_for_upstream(
         &self,
         work: &mut TimerWorkerState,
-        settled: &TimerDeliveryProgress,
+        progress: &TimerDeliveryProgress,
     ) -> std::io::Result<()> {
-        let max = self.store.max_offset(TIMER_TOPIC, 0);
-        if max == 0 && work.apache_wheel_files.checkpoint()?.is_none() {
+        let max_offset = self.store.max_offset(TIMER_TOPIC, 0);
+        if max_offset == 0 && work.apache_wheel_files.checkpoint()?.is_none() {
             return Ok(());
         }
-        let unit = |offset| -> Result<_, ReadError> {
-            let min = self.store.min_offset(TIMER_TOPIC, 0);
-            let units = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
-            let unit = units.first().filter(|_| offset >= min);
-            Ok(unit.map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs())))
+
+        let location_at = |offset| -> Result<_, ReadError> {
+            let min_offset = self.store.min_offset(TIMER_TOPIC, 0);
+            let entries = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1)?;
+            if offset < min_offset {
+                return Ok(None);
+            }
+            Ok(entries
+                .first()
+                .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs())))
         };
-        let with = TimerHandOver {
+        let hand_over = TimerHandOver {
             now_ms: self.clock.now_ms(),
             precision_ms: self.settings.precision_ms,
             roll_window_slots: self.settings.roll_window_slots,
             timer_log_file_size: self.settings.timer_log_file_bytes,
-            last_record_phy_offset_and_size: unit(settled.queue_offset - 1)?,
-            end_phy_offset: unit(settled.queue_offset)?.map_or(u64::MAX, |(position, _)| position),
+            last_record_phy_offset_and_size: location_at(progress.queue_offset - 1)?,
+            end_phy_offset: location_at(progress.queue_offset)?
+                .map_or(u64::MAX, |(position, _)| position),
         };
+
         let index = self.index.lock();
         let Some(index) = &*index else {
             return Ok(());
         };
-        let checkpoint = work.apache_wheel_files.write(index, settled, &with)?;
+        let checkpoint = work.apache_wheel_files.write(index, progress, &hand_over)?;
         work.progress_files
-            .written_for_upstream(&checkpoint, settled)
+            .written_for_upstream(&checkpoint, progress)
     }
 }
 
-/// Interval in which waiting progress is checked.
+/// The polling interval while progress waits for the log to be confirmed or flushed.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-fn place(unit: &TimerIndexEntry) -> (u64, u32) {
-    (unit.phy_offset, unit.size)
+/// The log position and size of an entry's record.
+fn place(entry: &TimerIndexEntry) -> (u64, u32) {
+    (entry.phy_offset, entry.size)
 }
 
+/// How often a message has been copied (`TIMER_ROLL_TIMES`).
 fn roll_times(properties: &[u8]) -> i64 {
     let times = find_property(properties, TIMER_ROLL_TIMES);
     times
@@ -1299,33 +1488,44 @@ fn roll_times(properties: &[u8]) -> i64 {
         .unwrap_or(0)
 }
 
+/// New records of the timer topic, classified by what has to be done with them.
+#[derive(Default)]
+struct Arrivals<'a> {
+    /// The entries to add to the index.
+    waiting: Vec<TimerIndexEntry>,
+    /// The records whose slot has already passed, which must be delivered immediately.
+    overdue: Vec<(TimerRecordKind, &'a [u8])>,
+}
+
 /// Messages that are due at the same time, in the order in which they were sent.
-struct TimerMessagesDueAtSameTime {
+struct DueSlot {
     due_ms: i64,
     entries: Vec<TimerIndexEntry>,
     delivered_count: usize,
-    cancellations: RecalledOrSupersededTimers,
+    cancellations: Cancellations,
     unread_cancellation_entries: Vec<TimerIndexEntry>,
 }
 
 /// The real topic of a timer record, and a `UNIQ_KEY`.
 type TimerMessageKey = (Vec<u8>, Vec<u8>);
 
-/// The messages of a slot that are not delivered. A record cancels only messages of its own topic.
+/// Identifies the messages of a slot that must not be delivered, because they were recalled or
+/// superseded by a copy. A record cancels only messages of its own topic.
 #[derive(Default)]
-struct RecalledOrSupersededTimers {
+struct Cancellations {
     recalled: HashSet<TimerMessageKey>,
     /// The highest `TIMER_ROLL_TIMES` of each message. Upstream copies a message that waits for a
     /// long time; only the last copy is delivered.
     max_roll_times_by_message: HashMap<TimerMessageKey, i64>,
 }
 
-impl RecalledOrSupersededTimers {
+impl Cancellations {
     fn key(properties: &[u8], name: &str) -> Option<TimerMessageKey> {
         let value = |name| find_property(properties, name).map(<[u8]>::to_vec);
         Some((value(property::REAL_TOPIC)?, value(name)?))
     }
 
+    /// Takes note of the record with these properties, which is a recall or a copy of a message.
     fn add(&mut self, properties: &[u8]) {
         if let Some((topic, key)) = Self::key(properties, TIMER_DEL_UNIQKEY) {
             // `<topic>+<UNIQ_KEY>`, or only the key in some versions of upstream.
@@ -1341,6 +1541,7 @@ impl RecalledOrSupersededTimers {
         self.recalled.is_empty() && self.max_roll_times_by_message.is_empty()
     }
 
+    /// Whether the message with these properties is cancelled.
     fn covers(&self, properties: &[u8]) -> bool {
         if self.is_empty() {
             return false;
@@ -1355,47 +1556,49 @@ impl RecalledOrSupersededTimers {
     }
 }
 
-/// What the thread keeps between two calls of [`TimerMessageService::step`].
+/// The state that the worker keeps between calls of [`TimerMessageService::step`].
 struct TimerWorkerState {
     progress_files: TimerProgressFiles,
     apache_wheel_files: ApacheTimerWheelFiles,
-    /// Includes delivered messages that are not visible yet.
+    /// The latest progress, including deliveries that are not visible yet.
     progress: TimerDeliveryProgress,
-    /// End of the last message in the log that `progress` includes.
+    /// The log position at which the last message covered by `progress` ends.
     delivered_end_phy_offset: u64,
     /// The timer topic is in the index up to this offset. On a slave this may be ahead of the
     /// master's progress.
     indexed_queue_offset: i64,
-    /// Offset and position of the last record in the index. If another record has this offset, the
-    /// log was truncated.
+    /// The queue offset and log position of the last indexed record. If another record has this
+    /// queue offset, the log was truncated.
     last_indexed_record: Option<(i64, u64)>,
-    current_slot: Option<TimerMessagesDueAtSameTime>,
-    /// Progress that counts when the log is visible up to the given position.
+    current_slot: Option<DueSlot>,
+    /// Progress values, each with the log position that must be visible before it is confirmed.
     unconfirmed_progress: VecDeque<(u64, TimerDeliveryProgress)>,
     confirmed_progress: (u64, TimerDeliveryProgress),
     written_progress: TimerDeliveryProgress,
-    /// Progress that is synced once the log is on disk up to this position. It is fixed beforehand,
-    /// because under steady traffic the newest delivery is never on disk.
+    /// A log position, and the progress to sync once the log is flushed up to it. The progress is
+    /// fixed in advance, because under steady traffic the newest delivery is never on disk.
     pending_checkpoint: Option<(u64, TimerDeliveryProgress)>,
     fsynced_progress: TimerDeliveryProgress,
     fsynced_at: Duration,
     peer_progress: TimerDeliveryProgress,
-    /// The same, while the local log has not reached it.
+    /// A peer's progress that cannot be used yet, because the local log has not reached it.
     pending_peer_progress: Option<PeerBrokerTimerProgress>,
-    /// Where this broker delivers to; None if another one delivers.
+    /// Where this broker delivers to, or `None` if another broker delivers.
     destination: Option<DueMessageDestination>,
-    /// Messages to copy out of a file that should be deleted.
+    /// The messages to copy out of a segment that retention wants to delete.
     entries_to_roll: VecDeque<TimerIndexEntry>,
-    /// End of the last copy.
+    /// The log position at which the last copied message ends.
     last_rolled_end_phy_offset: u64,
-    /// The end of the timer topic at some time, and that time. Slots up to that time are delivered
-    /// when the index has reached that end, because it then has all their recalls.
+    /// A sample of the timer topic's end offset, and the time at which it was taken. Slots up to
+    /// that time are delivered once the index has reached that offset, because it then has all
+    /// their recalls.
     timer_topic_max_offset_sample: Option<(i64, i64)>,
     /// [`MessageStore::truncation_count`] when the index was last compared with the log.
     seen_log_truncation_count: Option<u64>,
 }
 
 impl TimerWorkerState {
+    /// Sets the latest progress, which is confirmed once the log is visible up to `end`.
     fn advance(&mut self, end: u64, progress: TimerDeliveryProgress) {
         self.delivered_end_phy_offset = self.delivered_end_phy_offset.max(end);
         if progress == self.progress {
@@ -1410,8 +1613,8 @@ impl TimerWorkerState {
         }
     }
 
-    /// Progress as the state log gets it. This broker may still be indexing records that the last
-    /// master had handled.
+    /// Converts `progress` for the state log. The queue offset is raised to the peer's, because
+    /// this broker may still be indexing records that the previous master had handled.
     fn to_log(&self, progress: TimerDeliveryProgress) -> DelayLevelAndTimerProgress {
         DelayLevelAndTimerProgress::of_timers(TimerDeliveryProgress {
             queue_offset: progress.queue_offset.max(self.peer_progress.queue_offset),
@@ -1420,7 +1623,7 @@ impl TimerWorkerState {
     }
 
     /// Corrects progress that belongs to a longer log than this one.
-    fn rewind_to(&mut self, end: TimerQueueAndCommitLogEndOffsets) {
+    fn rewind_to(&mut self, end: EndOffsets) {
         let offset = self.progress.queue_offset.max(self.indexed_queue_offset);
         if offset > end.queue_offset {
             tracing::warn!(
@@ -1432,13 +1635,15 @@ impl TimerWorkerState {
             self.last_indexed_record = None;
             self.peer_progress = TimerDeliveryProgress::default();
         }
+
         let mut progress = self.progress;
-        for known in [&mut progress, &mut self.peer_progress] {
-            known.truncate(end.queue_offset, end.phy_offset);
+        for stale_progress in [&mut progress, &mut self.peer_progress] {
+            stale_progress.truncate(end.queue_offset, end.phy_offset);
         }
         self.advance(0, progress);
     }
 
+    /// Confirms the progress whose deliveries end at or before the log position `confirm`.
     fn settle(&mut self, confirm: u64) {
         while let Some(next) = self
             .unconfirmed_progress
@@ -1456,14 +1661,54 @@ impl TimerWorkerState {
         }
     }
 
-    /// Whether a record was already delivered before it was read.
-    fn is_delivered(&self, offset: i64, unit: &TimerIndexEntry) -> bool {
-        [&self.progress, &self.peer_progress]
-            .into_iter()
-            .any(|known| {
-                offset < known.queue_offset && known.is_delivered(unit.due_ms, unit.phy_offset)
-                    || known.rollbacks.is_delivered(unit.due_ms, unit.phy_offset)
-            })
+    /// Classifies the timer topic's records from queue offset `start_offset` on, skipping those
+    /// that are already delivered. A `None` stands for a record that is gone from the log.
+    fn classify_arrivals<'a>(
+        &self,
+        records: impl Iterator<Item = Option<&'a [u8]>>,
+        start_offset: i64,
+    ) -> Arrivals<'a> {
+        let mut arrivals = Arrivals::default();
+        let mut missing_count = 0;
+
+        for (record, offset) in records.zip(start_offset..) {
+            let parsed =
+                record.and_then(|bytes| Some((bytes, TimerIndexEntry::from_record(bytes)?)));
+            let Some((bytes, (entry, replaced))) = parsed else {
+                missing_count += 1;
+                continue;
+            };
+            if self.is_delivered(offset, &entry) {
+                continue;
+            }
+
+            if self.destination.is_none() || entry.due_ms >= self.progress.read_time_ms {
+                arrivals.waiting.extend(replaced);
+                arrivals.waiting.push(entry);
+            } else {
+                arrivals.overdue.push((entry.kind, bytes));
+            }
+        }
+
+        if missing_count > 0 {
+            tracing::error!(
+                gone = missing_count,
+                "timer messages are gone from the log, or have no time"
+            );
+        }
+        arrivals
+    }
+
+    /// Whether the record at queue offset `offset` was delivered before this worker indexed it.
+    fn is_delivered(&self, offset: i64, entry: &TimerIndexEntry) -> bool {
+        let covers = |progress: &TimerDeliveryProgress| {
+            let was_indexed = offset < progress.queue_offset;
+            (was_indexed && progress.is_delivered(entry.due_ms, entry.phy_offset))
+                || progress
+                    .rollbacks
+                    .is_delivered(entry.due_ms, entry.phy_offset)
+        };
+        covers(&self.progress) || covers(&self.peer_progress)
     }
 }
 
@@ -1481,7 +1726,7 @@ mod tests {
         ] {
             let mut record = message("A");
             set_property(&mut record, name, value.as_bytes());
-            let mut cancellations = RecalledOrSupersededTimers::default();
+            let mut cancellations = Cancellations::default();
             cancellations.add(&record);
             assert!(cancellations.covers(&message("A")), "{name}={value}");
             assert!(!cancellations.covers(&message("B")), "{name}={value}");

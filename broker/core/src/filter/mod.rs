@@ -1,4 +1,4 @@
-//! Which messages of a queue a consumer wants.
+//! Subscription filters, which select the messages of a queue that a consumer receives.
 
 pub mod sql92;
 
@@ -14,52 +14,52 @@ use crate::filter::sql92::{SqlExpression, SqlSyntaxError};
 
 /// The expression that stands for every message.
 pub const SUBSCRIBE_ALL: &str = "*";
-/// Tags of one expression kept without allocation.
+/// The number of tag hashes that a filter stores without allocating.
 const INLINE_TAGS: usize = 4;
-/// Longest expression of tags, in bytes: the same as for SQL92.
+/// The maximum length of a tag expression in bytes, the same as for SQL92.
 pub const MAX_TAG_EXPRESSION_BYTES: usize = 64 * 1024;
-/// Shorter lists of tags are parsed for each request.
+/// Tag expressions of at least this length are cached. Shorter ones are parsed for each request.
 const MIN_CACHED_TAGS_BYTES: usize = 128;
-/// Limit of the texts and the parsed forms in the cache.
+/// The cache's memory limit, which covers both the texts and their parsed forms.
 const MAX_CACHED_BYTES: usize = 4 << 20;
-/// What the allocator takes for a small value besides its bytes, at most.
+/// An upper bound of the allocator's overhead for one small allocation.
 const ALLOCATION_BYTES: usize = 32;
 
-/// Which messages of a queue are wanted.
+/// Selects the messages of a queue that a consumer receives.
 #[derive(Clone, Debug)]
 pub enum SubscriptionFilter {
     /// Every message.
     All,
-    /// Those whose tag has one of these hashes, sign-extended.
+    /// Messages whose tag has one of these hashes, which are sign-extended to 64 bits.
     Tags(SmallVec<[i64; INLINE_TAGS]>),
-    /// The same for a long list, which requests share.
+    /// Like `Tags`, for a long tag list that is shared between requests.
     ManyTags(Arc<ParsedFilter<SubscriptionTagSet>>),
-    /// Those with exactly one of these tags.
+    /// Messages whose tag equals one of these tags, compared by name as well as by hash.
     ExactTags(Arc<ParsedFilter<SubscriptionTagSet>>),
-    /// Those whose properties meet an SQL92 expression.
+    /// Messages whose properties satisfy an SQL92 expression.
     Sql(Arc<ParsedFilter<SqlExpression>>),
 }
 
-/// A parsed expression with its size.
+/// A parsed expression and the accounting of its memory.
 #[derive(Debug)]
 pub struct ParsedFilter<T> {
     parsed: T,
     memory: SharedLongPollReservation,
 }
 
-/// Why a text is no expression of tags.
+/// Why a tag expression is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TagExpressionError {
-    /// More than [`MAX_TAG_EXPRESSION_BYTES`].
+    /// The expression is longer than [`MAX_TAG_EXPRESSION_BYTES`].
     #[error("the expression has {0} bytes, more than {MAX_TAG_EXPRESSION_BYTES}")]
     TooLong(usize),
-    /// Nothing is left between the bars.
+    /// The expression consists only of `||` separators and whitespace.
     #[error("the expression names no tag")]
     NoTag,
 }
 
 impl SubscriptionFilter {
-    /// Tags as consumers write them: `*`, nothing, or names separated by `||`.
+    /// Parses a tag expression: `*`, the empty string, or tag names separated by `||`.
     fn tags(expression: &str) -> Result<Self, TagExpressionError> {
         let expression = expression.trim();
         if expression.is_empty() || expression == SUBSCRIBE_ALL {
@@ -74,8 +74,9 @@ impl SubscriptionFilter {
         Ok(Self::Tags(hashes))
     }
 
-    /// Makes a filter by tags compare their names, too. `expression` is the text it was made from.
-    /// Clients that pull do this themselves, but gRPC clients leave it to the server.
+    /// Makes a tag filter compare tag names as well as hashes. `expression` is the text that the
+    /// filter was parsed from. Remoting clients compare the names themselves, but gRPC clients
+    /// leave it to the server.
     pub fn exact(self, expression: &str) -> Self {
         match self {
             Self::Tags(hashes) => Self::ExactTags(SubscriptionTagSet::parse(hashes, expression)),
@@ -84,7 +85,8 @@ impl SubscriptionFilter {
         }
     }
 
-    /// Counts the filter for a poll that keeps it. Returns `None` if the budget has no room.
+    /// Reserves the filter's memory for a long poll that holds it. Returns `None` if the budget has
+    /// no room.
     #[inline]
     pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollMemoryReservation> {
         match self {
@@ -95,7 +97,7 @@ impl SubscriptionFilter {
         }
     }
 
-    /// The same for the store.
+    /// Borrows the filter in the form that the store uses.
     pub fn as_filter(&self) -> store::MessageFilter<'_> {
         match self {
             Self::All => store::MessageFilter::All,
@@ -148,7 +150,7 @@ impl store::PropertyFilter for SqlExpression {
     }
 }
 
-/// Expressions that were read already: polls name theirs by its text, and share the parsed form.
+/// A cache of parsed expressions, keyed by their text, so that requests can share the parsed form.
 #[derive(Debug, Default)]
 pub struct FilterCache {
     filters: RwLock<CachedFilters>,
@@ -162,7 +164,7 @@ struct CachedFilters {
 }
 
 impl CachedFilters {
-    /// Counts a new entry, and forgets all others if they leave no room for it.
+    /// Accounts for a new entry, clearing the cache first if there is no room for it.
     fn make_room<T>(&mut self, text: &str, filter: &ParsedFilter<T>) {
         let bytes = text.len() + size_of_val(filter) + filter.memory.bytes();
         if self.memory_bytes + bytes > MAX_CACHED_BYTES {
@@ -187,37 +189,42 @@ impl FilterCache {
         if text.len() > MAX_TAG_EXPRESSION_BYTES {
             return Err(TagExpressionError::TooLong(text.len()));
         }
-        if let Some(known) = self.filters.read().tags.get(text) {
-            return Ok(SubscriptionFilter::ManyTags(Arc::clone(known)));
+
+        if let Some(cached) = self.filters.read().tags.get(text) {
+            return Ok(SubscriptionFilter::ManyTags(Arc::clone(cached)));
         }
+
         let tags = match SubscriptionFilter::tags(text)? {
             SubscriptionFilter::Tags(hashes) => SubscriptionTagSet::parse(hashes, text),
-            all => return Ok(all),
+            match_all => return Ok(match_all),
         };
-        let mut known = self.filters.write();
-        known.make_room(text, &tags);
-        let tags = known.tags.entry(text.into()).or_insert(tags);
+
+        let mut cache = self.filters.write();
+        cache.make_room(text, &tags);
+        let tags = cache.tags.entry(text.into()).or_insert(tags);
         Ok(SubscriptionFilter::ManyTags(Arc::clone(tags)))
     }
 
     /// The filter for an SQL92 expression.
     pub fn sql(&self, text: &str) -> Result<SubscriptionFilter, SqlSyntaxError> {
-        if let Some(known) = self.filters.read().sql.get(text) {
-            return Ok(SubscriptionFilter::Sql(Arc::clone(known)));
+        if let Some(cached) = self.filters.read().sql.get(text) {
+            return Ok(SubscriptionFilter::Sql(Arc::clone(cached)));
         }
+
         let parsed = SqlExpression::parse(text)?;
         if let Some(from) = parsed.first_ignored_word() {
             tracing::warn!(
                 expression = text,
                 from,
-                "a consumer's SQL92 expression goes on behind its end: what begins with this word is ignored"
+                "a consumer's SQL92 expression has trailing text: everything from this word on is ignored"
             );
         }
+
         let memory = SharedLongPollReservation::new(parsed.heap_bytes());
         let expression = Arc::new(ParsedFilter { parsed, memory });
-        let mut known = self.filters.write();
-        known.make_room(text, &expression);
-        let expression = known.sql.entry(text.into()).or_insert(expression);
+        let mut cache = self.filters.write();
+        cache.make_room(text, &expression);
+        let expression = cache.sql.entry(text.into()).or_insert(expression);
         Ok(SubscriptionFilter::Sql(Arc::clone(expression)))
     }
 }

@@ -1,12 +1,15 @@
 //! Subscriptions to lite topics, and for each client the lite topics that may have messages for it.
 //!
-//! Every change of the subscriptions is a list of rows, which also go into the state log. So slaves
-//! and followers have the same table.
+//! Every subscription change is a list of rows, which are also appended to the state log. Slaves
+//! and followers therefore have the same table.
 //!
-//! Offsets and leases alone decide what a pop gets. A *ready list* only says where to look.
-//! Invariant: a lite topic from which a group could pop is in the ready list of each of its
-//! subscribers there, or a pop of that subscriber is looking at it. So whatever may make a lite
-//! topic ready marks it afterwards, and a pop takes it from the list before it looks.
+//! Offsets and leases alone decide which messages a pop receives. A *ready list* only tells the pop
+//! which lite topics to check.
+//!
+//! Invariant: if a group could pop from a lite topic, that topic is in the ready list of each of
+//! its subscribers in the group, or a pop of that subscriber is currently checking it. So any event
+//! that may make a lite topic ready marks the topic afterwards, and a pop removes the topic from
+//! the list before checking it.
 
 #[cfg(test)]
 mod tests;
@@ -27,12 +30,13 @@ use self::usage::{LiteClientUsage, LiteUsageByUser};
 use crate::fair_share::user_share;
 use crate::longpolling::PullRequestHoldService;
 
-/// Most clients in the table. One without subscriptions counts for no other limit.
+/// Maximum number of clients in the table. No other limit covers clients without subscriptions.
 const MAX_CLIENTS: usize = 100_000;
-/// Most names in a row, so that a long list can be split between records of the log.
+/// Maximum number of lite topics in a row, so that a long list can be split between records of the
+/// state log.
 const NAMES_PER_ROW: usize = 32;
 
-/// A client of a group that consumes the lite topics of a parent.
+/// Identifies a client of a consumer group that consumes the lite topics of a parent topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiteParentTopicGroupClientKey<'a> {
     /// The parent topic.
@@ -44,7 +48,8 @@ pub struct LiteParentTopicGroupClientKey<'a> {
 }
 
 impl LiteParentTopicGroupClientKey<'_> {
-    /// What the client's pops wait for, in the place of a topic. No topic has such a name.
+    /// The pseudo topic name under which the client's pops are suspended. No real topic has such a
+    /// name.
     pub fn waiting_name(&self, is_wildcard: bool) -> String {
         waiting_name(
             self.parent_topic,
@@ -53,22 +58,23 @@ impl LiteParentTopicGroupClientKey<'_> {
     }
 }
 
-/// `client` is empty for the list that the clients of a wildcard group share.
+/// The pseudo topic name under which pops are suspended. `client` is empty for the ready list that
+/// the clients of a wildcard group share.
 fn waiting_name(parent: &str, client: &str) -> String {
     [parent, "$", client].concat()
 }
 
-/// What a client has to do with a lite topic.
+/// The state of a client's subscription to a lite topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum LiteTopicSubscriberStatus {
     Subscribed,
-    /// Another client has taken it over, and this one may not know that yet.
+    /// Another client has taken over the lite topic, and the evicted client may not know that yet.
     Evicted,
     Ended,
 }
 
-/// The state of some subscriptions of one client, as the state log has it.
+/// A state log row that sets the state of some subscriptions of one client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LiteSubscriptionStateLogRow {
@@ -80,6 +86,7 @@ pub(crate) struct LiteSubscriptionStateLogRow {
 }
 
 impl LiteSubscriptionStateLogRow {
+    /// The rows that set the client's subscriptions to the lite topics `names` to `state`.
     fn all(
         key: LiteParentTopicGroupClientKey<'_>,
         state: LiteTopicSubscriberStatus,
@@ -105,21 +112,21 @@ impl LiteSubscriptionStateLogRow {
     }
 }
 
-/// The settings that decide about a change of subscriptions.
+/// The settings that apply to a subscription change.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LiteSubscriptionRules<'a> {
     /// A client that subscribes replaces the other subscribers of its group.
     pub is_exclusive: bool,
-    /// Most subscriptions of the client.
+    /// Maximum number of subscriptions of the client.
     pub client_quota: usize,
-    /// Most subscriptions of all clients.
+    /// Maximum number of subscriptions of all clients together.
     pub broker_quota: usize,
-    /// The user who asks, if there is access control. It gets only its [`user_share`] of
-    /// `broker_quota`, and of the clients.
+    /// The requesting user, if access control is enabled. A user may take only its [`user_share`]
+    /// of `broker_quota` and of the client limit.
     pub user: Option<&'a str>,
 }
 
-/// Why subscriptions were refused.
+/// Why a subscription change was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LiteQuotaExceeded {
     /// See [`LiteSubscriptionRules::client_quota`].
@@ -131,33 +138,33 @@ pub enum LiteQuotaExceeded {
     /// The table has no room for another client.
     #[error("this broker takes {MAX_CLIENTS} clients of lite topics")]
     Clients,
-    /// See [`LiteSubscriptionRules::user`].
+    /// The user has reached its share of the subscriptions; see [`LiteSubscriptionRules::user`].
     #[error(
         "this user has its share of the subscriptions to lite topics (maxLiteSubscriptionCount), and the rest is kept for others"
     )]
     UserSubscriptions,
-    /// The same for clients.
+    /// The user has reached its share of the clients; see [`LiteSubscriptionRules::user`].
     #[error(
         "this user has its share of the clients of lite topics, and the rest is kept for others"
     )]
     UserClients,
 }
 
-/// A client must be told that it has lost a lite topic.
+/// A notification for a client that has lost a lite topic to another client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiteEvictionNotice {
-    /// The client.
+    /// The evicted client.
     pub client_id: Arc<str>,
-    /// Its connection or session; 0 if that is not known.
+    /// The client's connection or session; 0 if that is not known.
     pub connection_id: u64,
-    /// The lite topic.
+    /// The lite topic that the client has lost.
     pub lite_topic: String,
 }
 
-/// What a change of subscriptions has done.
+/// The effects of a subscription change.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LiteSubscriptionOutcome {
-    /// Whether the state log gets a row.
+    /// Whether the change added any rows to the state log.
     pub is_changed: bool,
     /// Lite topics to which the client no longer subscribes.
     pub unsubscribed_topics: Vec<String>,
@@ -165,14 +172,14 @@ pub struct LiteSubscriptionOutcome {
     pub evictions: Vec<LiteEvictionNotice>,
 }
 
-/// What tools show of a client.
+/// The details of a client that admin tools show.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiteClientInfo {
-    /// Time of its last pop or change of subscriptions, in ms since 1970.
+    /// Time of the client's last pop or subscription change, in ms since 1970.
     pub last_access_ms: i64,
-    /// When it last got messages, in ms since 1970.
+    /// When the client last received messages, in ms since 1970.
     pub last_consume_ms: Option<i64>,
-    /// Names of its lite topics, sorted.
+    /// The sorted names of the lite topics to which the client subscribes.
     pub lite_topics: Vec<Arc<str>>,
 }
 
@@ -216,23 +223,83 @@ struct LiteClientState {
     subscribed_topics: BTreeSet<Arc<str>>,
     evicted_topics: BTreeSet<Arc<str>>,
     ready: ReadyLiteTopics,
-    /// Where notices go; 0 if that is not known.
+    /// The connection that receives eviction notices; 0 if it is not known.
     connection_id: u64,
-    /// On the monotonic clock.
+    /// Time of the last pop or subscription change, on the monotonic clock.
     last_access_at: Duration,
     last_consume_at: Option<Duration>,
-    /// The attempt that last got messages, and their lite topics.
+    /// The id of the last pop attempt that received messages, and the lite topics of those
+    /// messages.
     last_pop_attempt: (Box<str>, Vec<Arc<str>>),
-    /// Changes that may still move offsets. The client gets nothing meanwhile.
+    /// Number of subscription changes that may still move offsets. The client receives no messages
+    /// until they have finished.
     pending_offset_change_count: u32,
     usage: Option<LiteClientUsage>,
 }
 
-/// The ready list of a group that gets all lite topics.
+impl LiteClientState {
+    /// The lite topics to which the client subscribes, or from which it was evicted.
+    fn tracked_topics(&self) -> impl Iterator<Item = &str> {
+        self.subscribed_topics
+            .iter()
+            .chain(&self.evicted_topics)
+            .map(|name| &**name)
+    }
+
+    /// The number of [`Self::tracked_topics`].
+    fn tracked_topic_count(&self) -> usize {
+        self.subscribed_topics.len() + self.evicted_topics.len()
+    }
+
+    /// The tracked lite topics that a request with this action and these names removes.
+    fn topics_ended_by<'a>(
+        &'a self,
+        action: LiteSubscriptionAction,
+        names: &'a BTreeSet<String>,
+    ) -> Vec<&'a str> {
+        use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
+
+        let tracked_topics = self.tracked_topics();
+        match action {
+            PartialAdd => Vec::new(),
+            // Iterate over the shorter of the two lists.
+            PartialRemove if names.len() > self.tracked_topic_count() => tracked_topics
+                .filter(|name| names.contains(*name))
+                .collect(),
+            PartialRemove => names
+                .iter()
+                .map(String::as_str)
+                .filter(|name| {
+                    self.subscribed_topics.contains(*name) || self.evicted_topics.contains(*name)
+                })
+                .collect(),
+            CompleteAdd => tracked_topics
+                .filter(|name| !names.contains(*name))
+                .collect(),
+            CompleteRemove => tracked_topics.collect(),
+        }
+    }
+
+    /// If `attempt` repeats the last pop attempt, its response was lost. Marks the lite topics of
+    /// that response as ready again.
+    fn mark_repeated_attempt_ready(&mut self, attempt: &str, is_wildcard: bool) {
+        let (last_attempt, names) = &self.last_pop_attempt;
+        if attempt.is_empty() || **last_attempt != *attempt {
+            return;
+        }
+        for name in names {
+            if is_wildcard || self.subscribed_topics.contains(name) {
+                self.ready.insert(name);
+            }
+        }
+    }
+}
+
+/// The shared ready list of a wildcard group, which consumes all lite topics of its parent topic.
 #[derive(Debug, Default)]
 struct WildcardReadyLiteTopics {
     ready: ReadyLiteTopics,
-    /// Whether a pop has begun to add the lite topics that were ready before.
+    /// Whether a pop has begun to add the lite topics that had messages before this list existed.
     has_begun_initial_scan: bool,
 }
 
@@ -245,13 +312,15 @@ struct LiteConsumerGroup {
 }
 
 impl LiteConsumerGroup {
-    /// Calls `wake` with each client whose list gets the name; with an empty id for a wildcard.
+    /// Adds a lite topic to the ready lists of its subscribers. Calls `wake` with the id of each
+    /// client whose list did not have it yet, or with an empty id for the wildcard list.
     fn mark_ready(&mut self, name: &str, mut wake: impl FnMut(&str)) {
         if let Some(wildcard) = &mut self.wildcard_ready_topics
             && wildcard.ready.insert(&name.into())
         {
             wake("");
         }
+
         let Some((name, ids)) = self.client_ids_by_lite_topic.get_key_value(name) else {
             return;
         };
@@ -262,9 +331,18 @@ impl LiteConsumerGroup {
             }
         }
     }
+
+    /// The clients that have subscribed to a lite topic by its name.
+    fn subscriber_ids(&self, name: &str) -> &[Arc<str>] {
+        match self.client_ids_by_lite_topic.get(name) {
+            Some(ids) => ids.as_slice(),
+            None => &[],
+        }
+    }
 }
 
-/// Sorted, so that the same requests always lead to the same log.
+/// Consumer groups by parent topic and group name. The maps are sorted, so that the same requests
+/// always produce the same state log.
 type LiteGroupsByParentTopic = BTreeMap<Box<str>, BTreeMap<Box<str>, LiteConsumerGroup>>;
 
 #[derive(Debug, Default)]
@@ -274,7 +352,7 @@ struct LiteSubscriptionTableInner {
     subscription_count: usize,
     eviction_count: usize,
     usage_by_user: LiteUsageByUser,
-    /// On a master: changes that the state log does not have yet, in their order.
+    /// On a master: the changes that are not in the state log yet, oldest first.
     pending_state_log_rows: Vec<LiteSubscriptionStateLogRow>,
 }
 
@@ -333,28 +411,29 @@ impl LiteSubscriptionTableInner {
         }
     }
 
-    /// Checks that the table has this client, or room for it.
+    /// Checks that the table already has this client, or has room for it.
     fn check_room(
         &self,
         key: LiteParentTopicGroupClientKey<'_>,
         user: Option<&str>,
     ) -> Result<(), LiteQuotaExceeded> {
-        let has_share = |user| {
-            let own = self.usage_by_user.clients(user);
-            own >= user_share(MAX_CLIENTS, self.client_count.saturating_sub(own))
+        let has_reached_share = |user| {
+            let user_clients = self.usage_by_user.clients(user);
+            user_clients >= user_share(MAX_CLIENTS, self.client_count.saturating_sub(user_clients))
         };
+
         if self.client(key).is_some() {
             Ok(())
         } else if self.client_count >= MAX_CLIENTS {
             Err(LiteQuotaExceeded::Clients)
-        } else if user.is_some_and(has_share) {
+        } else if user.is_some_and(has_reached_share) {
             Err(LiteQuotaExceeded::UserClients)
         } else {
             Ok(())
         }
     }
 
-    /// From now on, the client and its subscriptions count for this user.
+    /// Charges the client and its subscriptions to this user from now on.
     fn set_user(
         &mut self,
         key: LiteParentTopicGroupClientKey<'_>,
@@ -371,10 +450,12 @@ impl LiteSubscriptionTableInner {
         let groups = self.groups_by_parent_topic.get_mut(key.parent_topic)?;
         let clients = &mut groups.get_mut(key.group)?.clients;
         let client = clients.get(key.client_id)?;
+
         if client.subscribed_topics.is_empty() && client.evicted_topics.is_empty() {
             clients.remove(key.client_id);
             self.client_count -= 1;
         }
+
         if clients.is_empty() {
             groups.remove(key.group);
         }
@@ -384,6 +465,7 @@ impl LiteSubscriptionTableInner {
         Some(())
     }
 
+    /// Applies a row to the table, adding its client if that is missing.
     fn apply(&mut self, row: &LiteSubscriptionStateLogRow) -> Option<()> {
         let key = row.key();
         self.insert_client(key);
@@ -391,40 +473,47 @@ impl LiteSubscriptionTableInner {
             .groups_by_parent_topic
             .get_mut(key.parent_topic)?
             .get_mut(key.group)?;
-        let id = Arc::clone(group.clients.get_key_value(key.client_id)?.0);
+        let client_id = Arc::clone(group.clients.get_key_value(key.client_id)?.0);
         let client = group.clients.get_mut(key.client_id)?;
+
         for name in &row.lite_topics {
-            let known = group.client_ids_by_lite_topic.get_key_value(name.as_str());
-            let name = known.map_or_else(|| name.as_str().into(), |(name, _)| Arc::clone(name));
+            // All clients share one allocation of the name.
+            let name: Arc<str> = match group.client_ids_by_lite_topic.get_key_value(name.as_str()) {
+                Some((shared_name, _)) => Arc::clone(shared_name),
+                None => name.as_str().into(),
+            };
+
             if row.state == LiteTopicSubscriberStatus::Evicted {
                 self.eviction_count += usize::from(client.evicted_topics.insert(Arc::clone(&name)));
             } else {
                 self.eviction_count -= usize::from(client.evicted_topics.remove(&name));
             }
+
             if row.state == LiteTopicSubscriberStatus::Subscribed {
                 if client.subscribed_topics.insert(Arc::clone(&name)) {
                     self.subscription_count += 1;
                     client.ready.insert(&name);
                     let ids = group.client_ids_by_lite_topic.entry(name).or_default();
-                    ids.push(Arc::clone(&id));
+                    ids.push(Arc::clone(&client_id));
                 }
             } else if client.subscribed_topics.remove(&name) {
                 self.subscription_count -= 1;
                 client.ready.remove(&name);
                 let ids = group.client_ids_by_lite_topic.get_mut(&name)?;
-                ids.retain(|other| *other != id);
+                ids.retain(|other| *other != client_id);
                 if ids.is_empty() {
                     group.client_ids_by_lite_topic.remove(&name);
                 }
             }
         }
+
         if let Some(usage) = &mut client.usage {
             usage.set_subscriptions(client.subscribed_topics.len());
         }
         Some(())
     }
 
-    /// Carries out changes of the master.
+    /// On a master: applies the rows, and queues them for the state log.
     fn commit(&mut self, rows: Vec<LiteSubscriptionStateLogRow>) {
         for row in rows {
             self.apply(&row);
@@ -432,26 +521,28 @@ impl LiteSubscriptionTableInner {
         }
     }
 
-    /// Refuses to add so many names that a quota is exceeded whichever they are. So the quotas also
-    /// limit for how long [`Self::plan`] keeps the table locked.
+    /// Rejects a request that adds so many lite topics that it exceeds a quota, no matter which
+    /// topics they are. This early check lets the quotas also limit how long [`Self::plan`] keeps
+    /// the table locked.
     fn check_count(
         &self,
         client: &LiteClientState,
-        names: usize,
+        name_count: usize,
         rules: LiteSubscriptionRules<'_>,
     ) -> Result<(), LiteQuotaExceeded> {
-        let new =
-            names.saturating_sub(client.subscribed_topics.len() + client.evicted_topics.len());
-        if new > 0 && client.subscribed_topics.len() + new > rules.client_quota {
+        let min_new_count = name_count.saturating_sub(client.tracked_topic_count());
+        if min_new_count > 0 && client.subscribed_topics.len() + min_new_count > rules.client_quota
+        {
             Err(LiteQuotaExceeded::Client(rules.client_quota))
-        } else if new > rules.broker_quota.max(self.subscription_count) {
+        } else if min_new_count > rules.broker_quota.max(self.subscription_count) {
             Err(LiteQuotaExceeded::Broker(rules.broker_quota))
         } else {
             Ok(())
         }
     }
 
-    /// Decides what a request changes.
+    /// Computes the rows and the outcome of a request, without changing the table. The parameters
+    /// are those of [`LiteSubscriptionTable::change`].
     fn plan(
         &self,
         key: LiteParentTopicGroupClientKey<'_>,
@@ -461,113 +552,122 @@ impl LiteSubscriptionTableInner {
         is_owner: impl Fn(&str) -> bool,
     ) -> Result<(Vec<LiteSubscriptionStateLogRow>, LiteSubscriptionOutcome), LiteQuotaExceeded>
     {
-        use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
+        use LiteSubscriptionAction::{CompleteAdd, PartialAdd};
         use LiteTopicSubscriberStatus::{Ended, Evicted, Subscribed};
-        let unknown = LiteClientState::default();
-        let client = self.client(key).unwrap_or(&unknown);
-        let to_add = matches!(action, PartialAdd | CompleteAdd).then_some(names);
-        self.check_count(client, to_add.map_or(0, BTreeSet::len), rules)?;
-        let known = client
-            .subscribed_topics
-            .iter()
-            .chain(&client.evicted_topics);
-        let known = known.map(|name| &**name);
-        let ended: Vec<&str> = match action {
-            PartialAdd => Vec::new(),
-            // The shorter of the two lists is walked through.
-            PartialRemove
-                if names.len() > client.subscribed_topics.len() + client.evicted_topics.len() =>
-            {
-                known.filter(|name| names.contains(*name)).collect()
-            }
-            PartialRemove => names
+
+        let new_client = LiteClientState::default();
+        let client = self.client(key).unwrap_or(&new_client);
+        let names_to_add = matches!(action, PartialAdd | CompleteAdd).then_some(names);
+        self.check_count(client, names_to_add.map_or(0, BTreeSet::len), rules)?;
+
+        let ended_topics = client.topics_ended_by(action, names);
+        let mut rows = LiteSubscriptionStateLogRow::all(key, Ended, &ended_topics);
+        let mut outcome = LiteSubscriptionOutcome {
+            unsubscribed_topics: ended_topics
                 .iter()
-                .map(String::as_str)
-                .filter(|name| {
-                    client.subscribed_topics.contains(*name)
-                        || client.evicted_topics.contains(*name)
-                })
+                .filter(|name| client.subscribed_topics.contains(**name))
+                .map(|name| (*name).to_owned())
                 .collect(),
-            CompleteAdd => known.filter(|name| !names.contains(*name)).collect(),
-            CompleteRemove => known.collect(),
+            ..LiteSubscriptionOutcome::default()
         };
-        let mut added = Vec::new();
-        let mut outcome = LiteSubscriptionOutcome::default();
+
+        // A complete set evicts nobody, because it does not show which client subscribed last.
+        let evicts_others = action == PartialAdd && rules.is_exclusive;
+        let may_have_missed_evictions = action == CompleteAdd && rules.is_exclusive;
         let group = self.group(key.parent_topic, key.group);
-        let mut rows = LiteSubscriptionStateLogRow::all(key, Ended, &ended);
-        let mut taken_over = 0;
-        for name in to_add.into_iter().flatten().map(String::as_str) {
-            let eviction = |client_id: Arc<str>, connection_id| LiteEvictionNotice {
-                client_id,
+        let mut added_topics = Vec::new();
+        let mut takeover_count = 0;
+        for name in names_to_add.into_iter().flatten().map(String::as_str) {
+            let notice = |client_id: &str, connection_id: u64| LiteEvictionNotice {
+                client_id: client_id.into(),
                 connection_id,
                 lite_topic: name.to_owned(),
             };
-            // Only the owner is sure that the client has not subscribed again since its eviction.
-            if action == CompleteAdd
-                && rules.is_exclusive
-                && client.evicted_topics.contains(name)
-                && is_owner(name)
-            {
-                let missed = eviction(key.client_id.into(), client.connection_id);
-                outcome.evictions.push(missed);
-                continue;
-            }
-            if !client.subscribed_topics.contains(name) {
-                added.push(name);
-            }
-            // A complete set replaces nobody, because it does not tell who subscribed last.
-            let Some(group) = group.filter(|_| action == PartialAdd && rules.is_exclusive) else {
-                continue;
-            };
-            let others = group
-                .client_ids_by_lite_topic
-                .get(name)
-                .into_iter()
-                .flatten();
-            for other in others.filter(|other| ***other != *key.client_id) {
-                let connection = group.clients.get(other).map_or(0, |c| c.connection_id);
-                let has_room = self.eviction_count + taken_over < rules.broker_quota;
-                let state = if has_room { Evicted } else { Ended };
-                let client_id = &**other;
-                let other_key = LiteParentTopicGroupClientKey { client_id, ..key };
-                rows.extend(LiteSubscriptionStateLogRow::all(other_key, state, [name]));
+
+            // Repeat a missed notice. Only the broker group that owns the lite topic can be sure that
+            // the client has not subscribed again since its eviction.
+            if may_have_missed_evictions && client.evicted_topics.contains(name) && is_owner(name) {
                 outcome
                     .evictions
-                    .push(eviction(client_id.into(), connection));
-                taken_over += 1;
+                    .push(notice(key.client_id, client.connection_id));
+                continue;
+            }
+
+            if !client.subscribed_topics.contains(name) {
+                added_topics.push(name);
+            }
+
+            if evicts_others && let Some(group) = group {
+                let subscribers = group.subscriber_ids(name).iter().map(|id| &**id);
+                for client_id in subscribers.filter(|id| *id != key.client_id) {
+                    // The number of remembered evictions is limited, too.
+                    let has_room = self.eviction_count + takeover_count < rules.broker_quota;
+                    let state = if has_room { Evicted } else { Ended };
+                    let other_key = LiteParentTopicGroupClientKey { client_id, ..key };
+                    rows.extend(LiteSubscriptionStateLogRow::all(other_key, state, [name]));
+
+                    let connection_id = group
+                        .clients
+                        .get(client_id)
+                        .map_or(0, |other| other.connection_id);
+                    outcome.evictions.push(notice(client_id, connection_id));
+                    takeover_count += 1;
+                }
             }
         }
-        let removed = ended
-            .iter()
-            .filter(|name| client.subscribed_topics.contains(**name));
-        outcome.unsubscribed_topics = removed.map(|name| (*name).to_owned()).collect();
-        // Below a lowered quota, clients keep what they have.
-        let more = added
+
+        let client_growth = added_topics
             .len()
             .saturating_sub(outcome.unsubscribed_topics.len());
-        if more > 0 && client.subscribed_topics.len() + more > rules.client_quota {
-            return Err(LiteQuotaExceeded::Client(rules.client_quota));
-        }
-        if more > taken_over && self.subscription_count + more - taken_over > rules.broker_quota {
-            return Err(LiteQuotaExceeded::Broker(rules.broker_quota));
-        }
-        if let Some(user) = rules.user.filter(|_| more > taken_over) {
-            let own = self.usage_by_user.subscriptions(user);
-            let share = user_share(
-                rules.broker_quota,
-                self.subscription_count.saturating_sub(own),
-            );
-            if own + more - taken_over > share {
-                return Err(LiteQuotaExceeded::UserSubscriptions);
-            }
-        }
-        rows.extend(LiteSubscriptionStateLogRow::all(key, Subscribed, added));
+        self.check_growth(client, client_growth, takeover_count, rules)?;
+
+        rows.extend(LiteSubscriptionStateLogRow::all(
+            key,
+            Subscribed,
+            added_topics,
+        ));
         outcome.is_changed = !rows.is_empty();
         Ok((rows, outcome))
     }
+
+    /// Checks the quotas for a change that gives `client` a net `client_growth` more subscriptions,
+    /// and takes `takeover_count` subscriptions away from other clients.
+    ///
+    /// Only growth is rejected, so clients keep their subscriptions when a quota is lowered.
+    fn check_growth(
+        &self,
+        client: &LiteClientState,
+        client_growth: usize,
+        takeover_count: usize,
+        rules: LiteSubscriptionRules<'_>,
+    ) -> Result<(), LiteQuotaExceeded> {
+        if client_growth > 0 && client.subscribed_topics.len() + client_growth > rules.client_quota
+        {
+            return Err(LiteQuotaExceeded::Client(rules.client_quota));
+        }
+
+        let broker_growth = client_growth.saturating_sub(takeover_count);
+        if broker_growth == 0 {
+            return Ok(());
+        }
+        if self.subscription_count + broker_growth > rules.broker_quota {
+            return Err(LiteQuotaExceeded::Broker(rules.broker_quota));
+        }
+
+        if let Some(user) = rules.user {
+            let user_subscriptions = self.usage_by_user.subscriptions(user);
+            let other_subscriptions = self.subscription_count.saturating_sub(user_subscriptions);
+            let share = user_share(rules.broker_quota, other_subscriptions);
+            if user_subscriptions + broker_growth > share {
+                return Err(LiteQuotaExceeded::UserSubscriptions);
+            }
+        }
+        Ok(())
+    }
 }
 
-/// See the description of this module.
+/// The lite topic subscriptions of all clients, and their ready lists. See the [module
+/// documentation](self).
 pub struct LiteSubscriptionTable {
     table: Mutex<LiteSubscriptionTableInner>,
     /// False while the table is empty, so that new messages need not lock it.
@@ -585,24 +685,30 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// For all changes that may add or remove clients.
+    /// Changes the table under its lock, and updates `has_entries`. Every change that may add or
+    /// remove clients must go through this method.
     fn update<T>(&self, change: impl FnOnce(&mut LiteSubscriptionTableInner) -> T) -> T {
         let mut table = self.table.lock();
         let result = change(&mut table);
         self.has_entries
             .store(table.client_count > 0, Ordering::Relaxed);
-        // The counterpart is in `arrived`.
+        // Pairs with the fence in `arrived`.
         fence(Ordering::SeqCst);
         result
     }
 
-    /// Changes the subscriptions of a client. Notices go to `connection` from now on, unless it is
+    /// Changes the subscriptions of a client.
+    ///
+    /// Eviction notices go to `connection` from now on, unless it is 0. The client receives no
+    /// messages until [`Self::resume`] is called, so that offsets can be moved first. `is_owner`
+    /// returns whether a lite topic belongs to this broker group; other broker groups may miss a
+    /// change.
     /// 0. The client gets no message until [`Self::resume`], so that offsets can be moved first.
     /// `is_owner` says whether a lite topic belongs to this broker group; others may miss a change.
     ///
     /// # Errors
     ///
-    /// If a quota would be exceeded. Nothing has changed then.
+    /// Fails if a quota would be exceeded. The subscriptions are then unchanged.
     pub fn change(
         &self,
         key: LiteParentTopicGroupClientKey<'_>,
@@ -614,26 +720,34 @@ impl LiteSubscriptionTable {
     ) -> Result<LiteSubscriptionOutcome, LiteQuotaExceeded> {
         self.update(|table| {
             table.check_room(key, rules.user)?;
+
+            // An existing client is charged to the user before `plan` checks the user's share, and
+            // stays alive even if the change is rejected.
             table.set_user(key, rules.user);
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
             }
+
             let (rows, mut outcome) = table.plan(key, action, names, rules, is_owner)?;
             table.insert_client(key);
             table.set_user(key, rules.user);
             table.commit(rows);
+
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
                 client.pending_offset_change_count += 1;
                 if connection != 0 {
                     client.connection_id = connection;
                 }
-                for own in &mut outcome.evictions {
-                    if *own.client_id == *key.client_id {
-                        own.connection_id = client.connection_id;
+
+                // Notices for this client itself go to its current connection.
+                for notice in &mut outcome.evictions {
+                    if *notice.client_id == *key.client_id {
+                        notice.connection_id = client.connection_id;
                     }
                 }
             }
+
             if action == LiteSubscriptionAction::CompleteRemove {
                 table.remove_client_if_empty(key);
             }
@@ -641,7 +755,8 @@ impl LiteSubscriptionTable {
         })
     }
 
-    /// Must follow each successful [`Self::change`].
+    /// Lets the client receive messages again. Must be called after each successful
+    /// [`Self::change`].
     pub fn resume(
         &self,
         key: LiteParentTopicGroupClientKey<'_>,
@@ -654,8 +769,8 @@ impl LiteSubscriptionTable {
         self.wake_if_ready(key, suspended_polls);
     }
 
-    /// Ends all subscriptions of the clients that `is_gone` selects. It also gets the time since
-    /// the client's last request. Only for a master.
+    /// Ends all subscriptions of the clients that `is_gone` selects. `is_gone` receives a client's
+    /// key and the time since its last request. Call this only on a master.
     pub fn remove_clients(
         &self,
         is_gone: impl Fn(LiteParentTopicGroupClientKey<'_>, Duration) -> bool,
@@ -663,20 +778,19 @@ impl LiteSubscriptionTable {
         let now = self.clock.monotonic();
         self.update(|table| {
             let mut rows = Vec::new();
-            let mut gone = Vec::new();
+            let mut removed_keys = Vec::new();
             for (key, client) in table.all_clients() {
                 if is_gone(key, now.saturating_sub(client.last_access_at)) {
-                    let names = client
-                        .subscribed_topics
-                        .iter()
-                        .chain(&client.evicted_topics);
+                    let names = client.tracked_topics();
                     let ended = LiteTopicSubscriberStatus::Ended;
                     rows.extend(LiteSubscriptionStateLogRow::all(key, ended, names));
-                    gone.push([key.parent_topic, key.group, key.client_id].map(str::to_owned));
+                    removed_keys
+                        .push([key.parent_topic, key.group, key.client_id].map(str::to_owned));
                 }
             }
+
             table.commit(rows);
-            for [parent_topic, group, client_id] in &gone {
+            for [parent_topic, group, client_id] in &removed_keys {
                 table.remove_client_if_empty(LiteParentTopicGroupClientKey {
                     parent_topic,
                     group,
@@ -686,29 +800,29 @@ impl LiteSubscriptionTable {
         });
     }
 
-    /// Marks the lite topics of new messages.
+    /// Marks the lite topics of newly dispatched messages as ready, and wakes their subscribers.
     pub fn arrived(
         &self,
         arrivals: &[DispatchedMessage],
         suspended_polls: &PullRequestHoldService,
     ) {
-        // This comes after the queues have moved; the counterpart is in `update`.
+        // The ends of the queues have already advanced. Pairs with the fence in `update`.
         fence(Ordering::SeqCst);
         if !self.has_entries.load(Ordering::Relaxed) {
             return;
         }
-        let mut table = None;
+
+        // The lock is taken only if the batch has a message of a lite topic.
+        let mut guard = None;
         for arrival in arrivals {
             let Some((parent, name)) = parse_queue_name(arrival.queue.topic()) else {
                 continue;
             };
-            let table = table.get_or_insert_with(|| self.table.lock());
-            for (group, members) in table
-                .groups_by_parent_topic
-                .get_mut(parent)
-                .into_iter()
-                .flatten()
-            {
+            let table = guard.get_or_insert_with(|| self.table.lock());
+            let Some(groups) = table.groups_by_parent_topic.get_mut(parent) else {
+                continue;
+            };
+            for (group, members) in groups {
                 let wake =
                     |client: &str| suspended_polls.wake_pop(&waiting_name(parent, client), group);
                 members.mark_ready(name, wake);
@@ -716,7 +830,8 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Marks a lite topic for one group, whose offset or leases there have changed.
+    /// Marks a lite topic as ready for one group, after the group's offset or leases on it have
+    /// changed.
     pub fn mark_ready(
         &self,
         parent: &str,
@@ -731,8 +846,8 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Marks all lite topics of the selected clients, and gives these the whole time until they
-    /// expire.
+    /// Marks all lite topics of the selected clients as ready, and restarts the expiry time of
+    /// these clients.
     pub fn mark_all_ready(
         &self,
         is_selected: impl Fn(LiteParentTopicGroupClientKey<'_>) -> bool,
@@ -750,6 +865,7 @@ impl LiteSubscriptionTable {
                     if !is_selected(key) {
                         continue;
                     }
+
                     state.last_access_at = now;
                     for name in &state.subscribed_topics {
                         state.ready.insert(name);
@@ -757,21 +873,21 @@ impl LiteSubscriptionTable {
                     if let Some(wildcard) = &mut members.wildcard_ready_topics {
                         wildcard.has_begun_initial_scan = false;
                     }
-                    suspended_polls.wake_pop(
-                        &key.waiting_name(members.wildcard_ready_topics.is_some()),
-                        group,
-                    );
+
+                    let is_wildcard = members.wildcard_ready_topics.is_some();
+                    suspended_polls.wake_pop(&key.waiting_name(is_wildcard), group);
                 }
             }
         }
     }
 
-    /// Notes that a client pops. If it repeats an attempt, it has not got the response, so those
-    /// lite topics are ready for it again. Returns whether [`Self::begin_scan`] is due.
+    /// Records the start of a client's pop. A repeated attempt means that the client did not
+    /// receive the response, so the lite topics of that response become ready again. Returns
+    /// whether the caller should call [`Self::begin_scan`].
     ///
     /// # Errors
     ///
-    /// If a new client of a wildcard group finds no room.
+    /// Fails if there is no room for a new client of a wildcard group.
     pub fn begin_pop(
         &self,
         key: LiteParentTopicGroupClientKey<'_>,
@@ -781,11 +897,13 @@ impl LiteSubscriptionTable {
         connection: u64,
     ) -> Result<bool, LiteQuotaExceeded> {
         self.update(|table| {
+            // A wildcard client never subscribes, so its first pop adds it to the table.
             if is_wildcard {
                 table.check_room(key, user)?;
                 table.insert_client(key);
                 table.set_user(key, user);
             }
+
             let Some(group) = table.group_mut(key.parent_topic, key.group) else {
                 return Ok(false);
             };
@@ -794,33 +912,32 @@ impl LiteSubscriptionTable {
                 if client.connection_id == 0 {
                     client.connection_id = connection;
                 }
-                let (last, names) = &client.last_pop_attempt;
-                if !attempt.is_empty() && **last == *attempt {
-                    for name in names {
-                        if is_wildcard || client.subscribed_topics.contains(name) {
-                            client.ready.insert(name);
-                        }
-                    }
-                }
+                client.mark_repeated_attempt_ready(attempt, is_wildcard);
             }
+
             if !is_wildcard {
                 group.wildcard_ready_topics = None;
                 return Ok(false);
             }
-            Ok(!group
-                .wildcard_ready_topics
-                .get_or_insert_default()
-                .has_begun_initial_scan)
+            let wildcard = group.wildcard_ready_topics.get_or_insert_default();
+            Ok(!wildcard.has_begun_initial_scan)
         })
     }
 
-    /// Returns whether the caller must mark all lite topics that have messages for this wildcard
-    /// group. Later messages mark theirs as usual.
+    /// Claims the initial scan of a wildcard group. If this returns true, the caller must mark all
+    /// lite topics that already have messages for the group. Later messages mark their lite topics
+    /// as usual.
     pub fn begin_scan(&self, parent: &str, group: &str) -> bool {
         let mut table = self.table.lock();
-        let group = table.group_mut(parent, group);
-        let wildcard = group.and_then(|group| group.wildcard_ready_topics.as_mut());
-        wildcard.is_some_and(|list| !std::mem::replace(&mut list.has_begun_initial_scan, true))
+        let wildcard = table
+            .group_mut(parent, group)
+            .and_then(|members| members.wildcard_ready_topics.as_mut());
+        let Some(wildcard) = wildcard else {
+            return false;
+        };
+        let is_first_scan = !wildcard.has_begun_initial_scan;
+        wildcard.has_begun_initial_scan = true;
+        is_first_scan
     }
 
     /// Takes the next lite topic that may have messages for the client.
@@ -831,8 +948,10 @@ impl LiteSubscriptionTable {
         if client.pending_offset_change_count > 0 {
             return None;
         }
-        let own = client.ready.take();
-        own.or_else(|| group.wildcard_ready_topics.as_mut()?.ready.take())
+        client
+            .ready
+            .take()
+            .or_else(|| group.wildcard_ready_topics.as_mut()?.ready.take())
     }
 
     /// Undoes [`Self::take_ready`], because the pop could not finish with this lite topic.
@@ -850,7 +969,7 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Notes that an attempt of the client has got messages of these lite topics.
+    /// Records that a pop attempt of the client has received messages from these lite topics.
     pub fn note_delivery(
         &self,
         key: LiteParentTopicGroupClientKey<'_>,
@@ -873,6 +992,7 @@ impl LiteSubscriptionTable {
         let Some(group) = table.group(key.parent_topic, key.group) else {
             return;
         };
+
         let ready = match &group.wildcard_ready_topics {
             Some(wildcard) => Some(&wildcard.ready),
             None => group.clients.get(key.client_id).map(|client| &client.ready),
@@ -902,35 +1022,30 @@ impl LiteSubscriptionTable {
             .groups_by_parent_topic
             .values()
             .flat_map(BTreeMap::values);
-        let shared =
+        let wildcard_lens =
             groups.filter_map(|group| Some(group.wildcard_ready_topics.as_ref()?.ready.len()));
-        let own = table.all_clients().map(|(_, client)| client.ready.len());
-        shared.chain(own).sum()
+        let client_lens = table.all_clients().map(|(_, client)| client.ready.len());
+        wildcard_lens.chain(client_lens).sum()
     }
 
-    /// The group and the id of each client that gets this lite topic, also by a wildcard.
+    /// The group and the client id of each client that consumes this lite topic, including the
+    /// clients of wildcard groups.
     pub fn subscribers(&self, parent: &str, name: &str) -> Vec<(String, String)> {
         let table = self.table.lock();
-        let mut found = Vec::new();
-        for (group, members) in table
-            .groups_by_parent_topic
-            .get(parent)
-            .into_iter()
-            .flatten()
-        {
-            let pair = |id: &Arc<str>| (group.to_string(), id.to_string());
+        let Some(groups) = table.groups_by_parent_topic.get(parent) else {
+            return Vec::new();
+        };
+
+        let mut subscribers = Vec::new();
+        for (group, members) in groups {
+            let with_group = |id: &Arc<str>| (group.to_string(), id.to_string());
             if members.wildcard_ready_topics.is_some() {
-                found.extend(members.clients.keys().map(pair));
+                subscribers.extend(members.clients.keys().map(with_group));
             } else {
-                let ids = members
-                    .client_ids_by_lite_topic
-                    .get(name)
-                    .into_iter()
-                    .flatten();
-                found.extend(ids.map(pair));
+                subscribers.extend(members.subscriber_ids(name).iter().map(with_group));
             }
         }
-        found
+        subscribers
     }
 
     /// Whether a client of the group has subscribed to the lite topic by its name.
@@ -941,7 +1056,7 @@ impl LiteSubscriptionTable {
             .is_some_and(|group| group.client_ids_by_lite_topic.contains_key(name))
     }
 
-    /// What is known of a client.
+    /// The details of a client for admin tools, or `None` if the client is not in the table.
     pub fn client(&self, parent: &str, group: &str, client: &str) -> Option<LiteClientInfo> {
         let now = self.clock.monotonic();
         let now_ms = self.clock.now_ms();
@@ -949,6 +1064,7 @@ impl LiteSubscriptionTable {
             let age = now.saturating_sub(time).as_millis();
             now_ms.saturating_sub(i64::try_from(age).unwrap_or(i64::MAX))
         };
+
         let table = self.table.lock();
         let client = table.group(parent, group)?.clients.get(client)?;
         Some(LiteClientInfo {
@@ -966,11 +1082,13 @@ impl LiteSubscriptionTable {
         std::mem::take(&mut self.table.lock().pending_state_log_rows)
     }
 
-    /// The rows of a snapshot. They include the changes that are not logged.
+    /// The rows for a snapshot of the state log. They include the unlogged changes, so those are no
+    /// longer pending afterwards.
     pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionStateLogRow> {
         use LiteTopicSubscriberStatus::{Evicted, Subscribed};
         let mut table = self.table.lock();
         table.pending_state_log_rows.clear();
+
         let mut rows = Vec::new();
         for (key, client) in table.all_clients() {
             rows.extend(LiteSubscriptionStateLogRow::all(
@@ -987,7 +1105,7 @@ impl LiteSubscriptionTable {
         rows
     }
 
-    /// Applies rows of the log. Those of a snapshot replace the table.
+    /// Applies rows from the state log. The rows of a snapshot replace the whole table.
     pub(crate) fn apply_logged(&self, rows: &[LiteSubscriptionStateLogRow], is_snapshot: bool) {
         self.update(|table| {
             if is_snapshot {

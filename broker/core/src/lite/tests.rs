@@ -25,7 +25,7 @@ fn table() -> LiteSubscriptionTable {
     LiteSubscriptionTable::new(Arc::new(store::SystemClock))
 }
 
-/// Each letter of `names` is a lite topic.
+/// Changes a client's subscriptions. Each letter of `names` is the name of one lite topic.
 fn change(
     table: &LiteSubscriptionTable,
     client: &str,
@@ -58,7 +58,7 @@ fn quotas_refuse_a_change_as_a_whole_and_only_if_it_adds_something() {
     assert_eq!(refused, Err(LiteQuotaExceeded::Broker(4)));
     assert_eq!((table.len(), &*subscribed(&table, "1")), (2, "ab"));
     change(&table, "2", PartialAdd, "cd", RULES).unwrap();
-    // The broker is full, but these need no room.
+    // The broker's quota is used up, but these changes do not increase the number of subscriptions.
     change(&table, "2", CompleteAdd, "de", RULES).unwrap();
     change(&table, "2", PartialAdd, "a", EXCLUSIVE).unwrap();
     assert_eq!((table.len(), &*subscribed(&table, "2")), (4, "ade"));
@@ -205,7 +205,8 @@ fn a_copy_follows_any_changes_and_nothing_is_left_at_the_end() {
     }
 }
 
-/// The store cannot depend on the crate `protocol`, so it reads these names itself.
+/// The store cannot depend on the `protocol` crate, so it has its own parser for the queue names of
+/// lite topics.
 #[test]
 fn the_store_finds_the_same_parent_in_the_name_of_a_queue() {
     let regular = protocol::lite::queue_name("p", "a");

@@ -1,19 +1,22 @@
 //! How many clients and subscriptions each user has.
 //!
-//! This is not in the state log. A new master learns it from the complete sets that clients repeat.
+//! This usage is not in the state log. A new master rebuilds it from the complete subscription sets
+//! that clients send periodically.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// The subscriptions of each user. Each of the user's clients has one strong reference.
+/// The subscription counter of each user. Each client of the user holds one strong reference to the
+/// counter, so the reference count is the number of clients.
 #[derive(Debug, Default)]
 pub(super) struct LiteUsageByUser(HashMap<Box<str>, Weak<AtomicUsize>>);
 
-/// Counts a client and its subscriptions for a user until it is dropped.
+/// Charges a client and its subscriptions to a user until this value is dropped.
 #[derive(Debug)]
 pub(super) struct LiteClientUsage {
-    of_user: Arc<AtomicUsize>,
+    /// The subscription counter that all clients of the user share.
+    user_total: Arc<AtomicUsize>,
     subscriptions: usize,
 }
 
@@ -28,15 +31,15 @@ impl LiteUsageByUser {
     }
 
     pub(super) fn add_client(&mut self, user: &str, subscriptions: usize) -> LiteClientUsage {
-        let of_user = self.0.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let user_total = self.0.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
             self.0.retain(|_, count| count.strong_count() > 0);
             let count = Arc::default();
             self.0.insert(user.into(), Arc::downgrade(&count));
             count
         });
-        of_user.fetch_add(subscriptions, Ordering::Relaxed);
+        user_total.fetch_add(subscriptions, Ordering::Relaxed);
         LiteClientUsage {
-            of_user,
+            user_total,
             subscriptions,
         }
     }
@@ -44,9 +47,10 @@ impl LiteUsageByUser {
 
 impl LiteClientUsage {
     pub(super) fn set_subscriptions(&mut self, count: usize) {
-        let before = std::mem::replace(&mut self.subscriptions, count);
-        self.of_user.fetch_add(count, Ordering::Relaxed);
-        self.of_user.fetch_sub(before, Ordering::Relaxed);
+        self.user_total.fetch_add(count, Ordering::Relaxed);
+        self.user_total
+            .fetch_sub(self.subscriptions, Ordering::Relaxed);
+        self.subscriptions = count;
     }
 }
 

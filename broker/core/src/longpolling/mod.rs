@@ -6,7 +6,7 @@
 //!
 //! Invariant: no message is missed between the read that found nothing and the wait. A pull is
 //! added under a lock, and the end of its queue is read again under the same lock. A wake-up takes
-//! this lock after the end of the queue has moved.
+//! this lock after the end of the queue has advanced.
 
 mod pops;
 
@@ -33,11 +33,13 @@ use crate::forks::{ConsumerIdentity, UncrossedFork};
 use crate::metadata::topic::Topic;
 use crate::quota::{LongPollQuotaPermits, QuotaExceeded, QuotaLimiter, RequestQuotaLimiters};
 
-/// A waiting pop in [`PullRequestHoldService::suspended_count`]; pulls count one. So the thread
-/// that has new messages reads only one number to see that nobody waits.
+/// The amount that a waiting pop adds to [`PullRequestHoldService::suspended_count`]; a waiting
+/// pull adds 1. Sharing the counter lets the dispatching thread see with a single load that nobody
+/// waits.
 const POP_COUNT_UNIT: usize = 1 << 32;
 
-/// The indexes of the waiting pulls may have this many stale entries, and one more for each pull.
+/// The indexes of the waiting pulls are compacted when their stale entries exceed this number plus
+/// the number of waiting pulls.
 const MAX_STALE_ENTRIES: usize = 1024;
 
 /// Identifies a queue by its address. The address is valid while a pull has a reference to the
@@ -46,15 +48,15 @@ type ConsumeQueuePointerKey = usize;
 
 /// A fork of the log that the consumer of a pull has not crossed.
 pub struct ForkAhead {
-    /// The consumer.
+    /// The consumer that sent the pull.
     pub consumer: ConsumerIdentity,
-    /// The fork.
+    /// The oldest fork that the consumer has not crossed.
     pub fork: UncrossedFork,
-    /// Where the consumer continues if it is past the fork.
+    /// The offset at which the consumer continues if its own offset is past the fork.
     pub resume_offset: i64,
 }
 
-/// A checked pull with everything that is needed to run it again later.
+/// A validated pull, with everything that is needed to retry it later.
 pub struct ValidatedPullRequest {
     /// The opaque of the request.
     pub opaque: i32,
@@ -75,36 +77,36 @@ pub struct ValidatedPullRequest {
     pub has_committed_past_queue_end: bool,
     /// Set if the log has a fork that the consumer has not crossed.
     pub fork: Option<Box<ForkAhead>>,
-    /// Most messages of one response.
+    /// Maximum number of messages in one response.
     pub max_message_count: u32,
-    /// Most bytes of one response.
+    /// Maximum number of bytes in one response.
     pub max_bytes: usize,
     /// The filter of the subscription.
     pub filter: SubscriptionFilter,
-    /// Counts the filter in the memory budget.
+    /// Accounts for the filter in the memory budget.
     pub filter_memory: LongPollMemoryReservation,
-    /// How long it may wait for a message.
+    /// How long the pull may wait for a message.
     pub suspend_timeout: Option<Duration>,
-    /// Broker ids that the response suggests for the next pull:
-    /// `(if the consumer is slow, otherwise)`.
+    /// The broker ids that the response suggests for the next pull: the first if the consumer is
+    /// slow, and the second otherwise.
     pub suggested_broker_ids: (i64, i64),
     /// The quota of the consumer's user.
     pub user_quota: Option<Arc<QuotaLimiter>>,
-    /// The quota of its group.
+    /// The quota of the consumer group.
     pub group_quota: Option<Arc<QuotaLimiter>>,
-    /// Set from its first wait on.
+    /// The pull's permits as a waiting poll. They are acquired when it is first suspended.
     pub quota_permits: Option<LongPollQuotaPermits>,
 }
 
 impl ValidatedPullRequest {
-    /// The quotas of its user, its topic and its group.
+    /// The quotas of the pull's user, topic and group.
     pub fn quotas(&self) -> RequestQuotaLimiters<'_> {
         self.topic
             .quotas(self.user_quota.as_ref())
             .with_group(self.group_quota.as_ref())
     }
 
-    /// Counts it as a waiting poll in these quotas, until it is dropped.
+    /// Counts the pull as a waiting poll in its [quotas](Self::quotas) until it is dropped.
     pub fn admit_waiting(&mut self) -> Result<(), QuotaExceeded> {
         if self.quota_permits.is_none() {
             self.quota_permits = Some(self.quotas().admit_waiting_poll()?);
@@ -112,7 +114,7 @@ impl ValidatedPullRequest {
         Ok(())
     }
 
-    /// What the response repeats from the request.
+    /// The fields that the response copies from the request.
     pub fn reply_key(&self) -> OwnedRequestCorrelationFields {
         OwnedRequestCorrelationFields {
             opaque: self.opaque,
@@ -121,7 +123,7 @@ impl ValidatedPullRequest {
         }
     }
 
-    /// The request to the store.
+    /// The store request that reads the messages for this pull.
     pub fn request(&self) -> GetMessageRequest<'_> {
         GetMessageRequest {
             topic: self.topic.name(),
@@ -144,13 +146,15 @@ pub struct SuspendedPull {
     id: u64,
 }
 
-/// A pull that is taken leaves stale entries in the indexes, so that a delivery touches only its
-/// queue. [`SuspendedPullTable::compact`] removes them.
+/// The waiting pulls and their indexes.
+///
+/// Removing a pull leaves stale entries in the indexes, so that a delivery touches only the list of
+/// its queue. [`SuspendedPullTable::compact`] removes them.
 #[derive(Default)]
 struct SuspendedPullTable {
     next_id: u64,
-    /// Sorted by id. A list stays when it becomes empty, because its consumers pull again at once.
-    /// Clients do not choose the keys, so a fast hash is safe.
+    /// The pulls of each queue, sorted by id. An empty list is kept, because its consumers pull
+    /// again at once. Clients do not choose the keys, so a fast hash is safe.
     pulls_by_queue: HashMap<ConsumeQueuePointerKey, VecDeque<SuspendedPull>>,
     indexes: SuspendedPullIndexes,
 }
@@ -170,12 +174,12 @@ type SuspendedPullKey = (u64, ConsumeQueuePointerKey);
 pub struct PullRequestHoldService {
     table: Mutex<SuspendedPullTable>,
     pops: pops::SuspendedPopTableMutex,
-    /// Waiting pulls and pops, see [`POP_COUNT_UNIT`].
+    /// The number of waiting pulls and pops, packed into one value; see [`POP_COUNT_UNIT`].
     suspended_count: AtomicUsize,
     earlier_deadline_added: Notify,
 }
 
-fn key(queue: &Arc<ConsumeQueue>) -> ConsumeQueuePointerKey {
+fn queue_key(queue: &Arc<ConsumeQueue>) -> ConsumeQueuePointerKey {
     Arc::as_ptr(queue) as usize
 }
 
@@ -190,7 +194,8 @@ impl PullRequestHoldService {
         self.len() == 0
     }
 
-    /// Lets a pull wait until its deadline. Returns it if its queue has new messages meanwhile.
+    /// Suspends a pull until its deadline. Returns the pull instead if its queue has received new
+    /// messages in the meantime, or its connection has closed.
     pub fn hold(
         &self,
         connection: &Arc<Connection>,
@@ -198,6 +203,7 @@ impl PullRequestHoldService {
         deadline: Instant,
     ) -> Option<ValidatedPullRequest> {
         let mut table = self.table.lock();
+
         // The pull is counted before the queue is checked. If a message arrives after the check,
         // its thread sees the count and waits for the lock.
         self.suspended_count.fetch_add(1, Ordering::Relaxed);
@@ -206,10 +212,12 @@ impl PullRequestHoldService {
             self.suspended_count.fetch_sub(1, Ordering::Relaxed);
             return Some(request);
         }
+
         if table.indexes.insert_count > 2 * self.len() + MAX_STALE_ENTRIES {
             table.compact();
         }
-        let first = table.next_deadline().is_none_or(|next| deadline < next);
+
+        let is_earliest_deadline = table.next_deadline().is_none_or(|next| deadline < next);
         let id = table.next_id;
         table.next_id += 1;
         table.insert(SuspendedPull {
@@ -219,84 +227,97 @@ impl PullRequestHoldService {
             id,
         });
         drop(table);
-        if first {
+
+        if is_earliest_deadline {
             self.earlier_deadline_added.notify_one();
         }
         None
     }
 
-    /// Takes the pulls for which a batch has new messages. Those that wait on see the others as
-    /// read: when one comes for them at last, they need not look through all before it.
+    /// Removes and returns the pulls for which a dispatched batch has matching messages.
+    ///
+    /// Pulls that keep waiting advance past the messages that do not match, so that they need not
+    /// scan them when a matching message finally arrives.
     pub fn arrived(
         &self,
         store: &MessageStore,
         arrivals: &[DispatchedMessage],
     ) -> Vec<SuspendedPull> {
-        let mut woken = Vec::new();
-        // This comes after the queues have moved; the counterpart is in `hold`.
+        let mut woken_pulls = Vec::new();
+        // The ends of the queues have already advanced. Pairs with the fence in `hold`.
         fence(Ordering::SeqCst);
-        let count = self.suspended_count.load(Ordering::Relaxed);
-        if count == 0 {
-            return woken;
+        let suspended_count = self.suspended_count.load(Ordering::Relaxed);
+        if suspended_count == 0 {
+            return woken_pulls;
         }
-        if count >= POP_COUNT_UNIT {
+
+        if suspended_count >= POP_COUNT_UNIT {
             self.wake_pops(store, arrivals);
         }
+
         let mut table = self.table.lock();
         for arrival in arrivals {
-            let queue = key(&arrival.queue);
-            let Some(waiting) = table.pulls_by_queue.get_mut(&queue) else {
+            let queue = queue_key(&arrival.queue);
+            let Some(pulls) = table.pulls_by_queue.get_mut(&queue) else {
                 continue;
             };
-            for _ in 0..waiting.len() {
-                let Some(mut pull) = waiting.pop_front() else {
+
+            // Rotate through the list once, so that the remaining pulls stay sorted by id.
+            for _ in 0..pulls.len() {
+                let Some(mut pull) = pulls.pop_front() else {
                     break;
                 };
-                let job = &mut pull.request;
-                if job.queue_offset <= arrival.queue_offset
-                    && store.matches_arrival(arrival, &job.filter.as_filter())
+                let request = &mut pull.request;
+                if request.queue_offset <= arrival.queue_offset
+                    && store.matches_arrival(arrival, &request.filter.as_filter())
                 {
-                    woken.push(pull);
+                    woken_pulls.push(pull);
                 } else {
-                    job.queue_offset += i64::from(job.queue_offset == arrival.queue_offset);
-                    waiting.push_back(pull);
+                    request.queue_offset += i64::from(request.queue_offset == arrival.queue_offset);
+                    pulls.push_back(pull);
                 }
             }
         }
+
         self.suspended_count
-            .fetch_sub(woken.len(), Ordering::Relaxed);
-        woken
+            .fetch_sub(woken_pulls.len(), Ordering::Relaxed);
+        woken_pulls
     }
 
     /// Takes all pulls that wait for this queue, because its offsets were reset or its topic was
     /// deleted.
     pub fn wake_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
-        let woken = Vec::from(table.pulls_by_queue.remove(&key(queue)).unwrap_or_default());
+        let pulls = Vec::from(
+            table
+                .pulls_by_queue
+                .remove(&queue_key(queue))
+                .unwrap_or_default(),
+        );
         self.suspended_count
-            .fetch_sub(woken.len(), Ordering::Relaxed);
-        woken
+            .fetch_sub(pulls.len(), Ordering::Relaxed);
+        pulls
     }
 
     /// Takes all pulls, because this broker is no longer the master.
     pub fn take_all(&self) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
-        let woken: Vec<SuspendedPull> = table
+        let pulls: Vec<SuspendedPull> = table
             .pulls_by_queue
             .drain()
             .flat_map(|(_, suspended)| suspended)
             .collect();
         table.compact();
         self.suspended_count
-            .fetch_sub(woken.len(), Ordering::Relaxed);
-        woken
+            .fetch_sub(pulls.len(), Ordering::Relaxed);
+        pulls
     }
 
     /// Takes the pulls that have timed out.
     pub fn expired(&self, now: Instant) -> Vec<SuspendedPull> {
         let mut expired = Vec::new();
         let mut table = self.table.lock();
-        // Stale entries go, too, so that nobody waits for their deadlines.
+        // Stale entries are removed too, so that the timer task does not wait for their deadlines.
         while let Some(&Reverse((deadline, pull))) = table.indexes.deadlines.peek()
             && (deadline <= now || table.position(pull).is_none())
         {
@@ -313,27 +334,29 @@ impl PullRequestHoldService {
         if self.is_empty() {
             return;
         }
+
         let mut table = self.table.lock();
-        let suspended = table
+        let pull_keys = table
             .indexes
             .pulls_by_connection_id
             .remove(&connection)
             .unwrap_or_default();
-        let dropped = suspended
+        let removed_count = pull_keys
             .into_iter()
             .filter_map(|pull| table.take(pull))
             .count();
-        self.suspended_count.fetch_sub(dropped, Ordering::Relaxed);
+        self.suspended_count
+            .fetch_sub(removed_count, Ordering::Relaxed);
     }
 
-    /// Waits until the next deadline, or less.
+    /// Waits until the next deadline, or until a pull with an earlier deadline is added.
     pub async fn next_deadline(&self) {
-        let first = self.table.lock().next_deadline();
-        match first {
+        let next_deadline = self.table.lock().next_deadline();
+        match next_deadline {
             None => self.earlier_deadline_added.notified().await,
-            Some(at) => {
+            Some(deadline) => {
                 tokio::select! {
-                    () = tokio::time::sleep_until(at) => {}
+                    () = tokio::time::sleep_until(deadline) => {}
                     () = self.earlier_deadline_added.notified() => {}
                 }
             }
@@ -343,7 +366,7 @@ impl PullRequestHoldService {
 
 impl SuspendedPullTable {
     fn insert(&mut self, pull: SuspendedPull) {
-        let queue = key(&pull.request.queue);
+        let queue = queue_key(&pull.request.queue);
         self.indexes.insert(&pull, queue);
         self.pulls_by_queue
             .entry(queue)
@@ -351,7 +374,7 @@ impl SuspendedPullTable {
             .push_back(pull);
     }
 
-    /// It may be that of a pull that was taken.
+    /// The earliest deadline in the index. It may be stale, if its pull has already been removed.
     fn next_deadline(&self) -> Option<Instant> {
         self.indexes
             .deadlines
@@ -365,8 +388,8 @@ impl SuspendedPullTable {
     }
 
     fn take(&mut self, pull: SuspendedPullKey) -> Option<SuspendedPull> {
-        let at = self.position(pull)?;
-        self.pulls_by_queue.get_mut(&pull.1)?.remove(at)
+        let index = self.position(pull)?;
+        self.pulls_by_queue.get_mut(&pull.1)?.remove(index)
     }
 
     /// Builds the indexes again from the pulls that wait.
@@ -385,8 +408,8 @@ impl SuspendedPullIndexes {
     fn insert(&mut self, pull: &SuspendedPull, queue: ConsumeQueuePointerKey) {
         self.deadlines
             .push(Reverse((pull.deadline, (pull.id, queue))));
-        let of_connection = self.pulls_by_connection_id.entry(pull.connection.id());
-        of_connection.or_default().push((pull.id, queue));
+        let connection_pulls = self.pulls_by_connection_id.entry(pull.connection.id());
+        connection_pulls.or_default().push((pull.id, queue));
         self.insert_count += 1;
     }
 }

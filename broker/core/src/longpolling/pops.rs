@@ -1,7 +1,8 @@
 //! Consumers that popped nothing and wait for a message.
 //!
-//! Unlike a pull, a waiting pop has no offset. It is only told to try again, and it registers
-//! before it tries, so that no message is missed. Each message wakes one consumer of each group.
+//! Unlike a pull, a waiting pop has no offset, so a wake-up only tells it to retry. A pop registers
+//! before it looks for messages, so that no message is missed. Each message wakes one consumer of
+//! each group.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -58,49 +59,49 @@ pub(super) struct SuspendedPopTableMutex(Mutex<SuspendedPopTable>);
 struct SuspendedPopTable {
     next_id: u64,
     count: usize,
-    /// By topic, then by group.
+    /// The waiting pops, by topic and then by group.
     pops_by_topic_and_group: HashMap<Box<str>, HashMap<Box<str>, SuspendedPopsById>>,
 }
 
 impl SuspendedPopTable {
-    fn remove(&mut self, waiting: &SuspendedPop) -> bool {
-        let SuspendedPopCriteria { topic, group, .. } = &waiting.criteria;
+    fn remove(&mut self, pop: &SuspendedPop) -> bool {
+        let SuspendedPopCriteria { topic, group, .. } = &pop.criteria;
         let Some(groups) = self.pops_by_topic_and_group.get_mut(topic) else {
             return false;
         };
-        let Some(of_group) = groups.get_mut(group) else {
+        let Some(group_pops) = groups.get_mut(group) else {
             return false;
         };
-        let removed = of_group.remove(&waiting.id).is_some();
-        if of_group.is_empty() {
+
+        let was_present = group_pops.remove(&pop.id).is_some();
+        if group_pops.is_empty() {
             groups.remove(group);
         }
         if groups.is_empty() {
             self.pops_by_topic_and_group.remove(topic);
         }
-        self.count -= usize::from(removed);
-        removed
+        self.count -= usize::from(was_present);
+        was_present
     }
 
-    /// Wakes the first pop of the group for which this is true.
+    /// Removes and wakes the group's oldest pop that `is_match` accepts. Returns `None` if there is
+    /// no such pop.
     fn wake_first(
         &mut self,
         topic: &str,
         group: &str,
-        mut is_for: impl FnMut(&SuspendedPopCriteria) -> bool,
+        mut is_match: impl FnMut(&SuspendedPopCriteria) -> bool,
     ) -> Option<()> {
-        let of_group = self.pops_by_topic_and_group.get(topic)?.get(group)?;
-        let first = of_group
-            .values()
-            .find(|waiting| is_for(&waiting.criteria))?;
-        let first = Arc::clone(first);
-        self.remove(&first);
-        first.wake();
+        let group_pops = self.pops_by_topic_and_group.get(topic)?.get(group)?;
+        let pop = Arc::clone(group_pops.values().find(|pop| is_match(&pop.criteria))?);
+        self.remove(&pop);
+        pop.wake();
         Some(())
     }
 }
 
-/// A registered pop. If it is dropped after it was woken, the next one of its group is woken.
+/// A registered pop. If the guard is dropped with an unconsumed wake-up, the next pop of its group
+/// is woken instead.
 pub struct SuspendedPopGuard<'a> {
     service: &'a PullRequestHoldService,
     pop: Arc<SuspendedPop>,
@@ -112,7 +113,7 @@ impl SuspendedPopGuard<'_> {
         self.pop.woken.notified().await;
     }
 
-    /// Call this before another attempt. The wake-up is then used up.
+    /// Unregisters the pop without passing its wake-up on. Call this before retrying the pop.
     pub fn consume_wakeup(self) {
         self.pop.is_woken.store(false, Ordering::Release);
     }
@@ -120,8 +121,8 @@ impl SuspendedPopGuard<'_> {
 
 impl Drop for SuspendedPopGuard<'_> {
     fn drop(&mut self) {
-        let removed = self.service.pops.0.lock().remove(&self.pop);
-        if removed {
+        let was_present = self.service.pops.0.lock().remove(&self.pop);
+        if was_present {
             self.service
                 .suspended_count
                 .fetch_sub(POP_COUNT_UNIT, Ordering::Relaxed);
@@ -138,15 +139,15 @@ impl PullRequestHoldService {
     /// many pops are waiting.
     pub fn register_pop(&self, criteria: SuspendedPopCriteria) -> Option<SuspendedPopGuard<'_>> {
         let mut table = self.pops.0.lock();
-        let of_group = table
+        let is_group_full = table
             .pops_by_topic_and_group
             .get(&criteria.topic)
-            .and_then(|groups| groups.get(&criteria.group));
-        if table.count >= MAX_POPS_TOTAL
-            || of_group.is_some_and(|all| all.len() >= MAX_POPS_PER_GROUP)
-        {
+            .and_then(|groups| groups.get(&criteria.group))
+            .is_some_and(|pops| pops.len() >= MAX_POPS_PER_GROUP);
+        if table.count >= MAX_POPS_TOTAL || is_group_full {
             return None;
         }
+
         let id = table.next_id;
         table.next_id += 1;
         table.count += 1;
@@ -156,17 +157,19 @@ impl PullRequestHoldService {
             is_woken: AtomicBool::new(false),
             woken: Notify::new(),
         });
+
         let SuspendedPopCriteria { topic, group, .. } = &pop.criteria;
         let groups = table
             .pops_by_topic_and_group
             .entry(topic.clone())
             .or_default();
-        let of_group = groups.entry(group.clone()).or_default();
-        of_group.insert(id, Arc::clone(&pop));
+        let group_pops = groups.entry(group.clone()).or_default();
+        group_pops.insert(id, Arc::clone(&pop));
         drop(table);
+
         self.suspended_count
             .fetch_add(POP_COUNT_UNIT, Ordering::Relaxed);
-        // The counterpart is in `arrived`.
+        // Pairs with the fence in `arrived`.
         fence(Ordering::SeqCst);
         Some(SuspendedPopGuard { service: self, pop })
     }
@@ -175,34 +178,39 @@ impl PullRequestHoldService {
     /// counts for each.
     pub fn waiting_pops(&self, group: &str, topic: &str, queue_id: i32) -> usize {
         let table = self.pops.0.lock();
-        let of_group = table
+        let group_pops = table
             .pops_by_topic_and_group
             .get(topic)
             .and_then(|groups| groups.get(group));
-        let is_for = |waiting: &&Arc<SuspendedPop>| {
-            let queue = waiting.criteria.queue_id;
+        let accepts_queue = |pop: &&Arc<SuspendedPop>| {
+            let queue = pop.criteria.queue_id;
             queue_id < 0 || queue.is_none_or(|queue| queue == queue_id)
         };
-        of_group.map_or(0, |all| all.values().filter(is_for).count())
+        group_pops.map_or(0, |pops| pops.values().filter(accepts_queue).count())
     }
 
-    /// Wakes a consumer of the group for each queue, because it may find something now. One that
-    /// accepts any queue is enough for all.
+    /// Wakes one pop of the group for each queue, because messages may be available now. A pop that
+    /// accepts any queue covers all queues.
     pub fn wake_pop(&self, topic: &str, group: &str) {
         let mut table = self.pops.0.lock();
-        let mut queues = BTreeSet::new();
-        while !queues.contains(&None)
-            && table
-                .wake_first(topic, group, |wanted| queues.insert(wanted.queue_id))
-                .is_some()
-        {}
+        let mut covered_queues = BTreeSet::new();
+        while !covered_queues.contains(&None) {
+            // `insert` accepts only a pop whose queue is not covered yet.
+            let woken_pop = table.wake_first(topic, group, |criteria| {
+                covered_queues.insert(criteria.queue_id)
+            });
+            if woken_pop.is_none() {
+                break;
+            }
+        }
         drop(table);
-        self.woke(queues.len());
+
+        self.subtract_woken_pops(covered_queues.len());
     }
 
     /// Wakes all consumers of a closed connection, so that they end.
     pub fn wake_pops_of(&self, connection: u64) {
-        self.wake_pops_if(|wanted| wanted.connection_id == connection);
+        self.wake_pops_if(|criteria| criteria.connection_id == connection);
     }
 
     /// Wakes all pops, because this broker is no longer the master.
@@ -214,51 +222,59 @@ impl PullRequestHoldService {
         if self.suspended_count.load(Ordering::Relaxed) < POP_COUNT_UNIT {
             return;
         }
+
         let mut table = self.pops.0.lock();
-        let selected: Vec<Arc<SuspendedPop>> = table
+        let selected_pops: Vec<Arc<SuspendedPop>> = table
             .pops_by_topic_and_group
             .values()
             .flat_map(HashMap::values)
             .flat_map(BTreeMap::values)
-            .filter(|waiting| is_selected(&waiting.criteria))
+            .filter(|pop| is_selected(&pop.criteria))
             .cloned()
             .collect();
-        for waiting in &selected {
-            table.remove(waiting);
-            // This is no wake-up for a message, so it is not passed on.
-            waiting.woken.notify_one();
+
+        for pop in &selected_pops {
+            table.remove(pop);
+            // This wake-up is not for a message, so `is_woken` stays false and it is not passed on.
+            pop.woken.notify_one();
         }
         drop(table);
-        self.woke(selected.len());
+
+        self.subtract_woken_pops(selected_pops.len());
     }
 
-    fn woke(&self, pops: usize) {
-        if pops > 0 {
+    /// Subtracts pops that were removed from the table from `suspended_count`.
+    fn subtract_woken_pops(&self, pop_count: usize) {
+        if pop_count > 0 {
             self.suspended_count
-                .fetch_sub(pops * POP_COUNT_UNIT, Ordering::Relaxed);
+                .fetch_sub(pop_count * POP_COUNT_UNIT, Ordering::Relaxed);
         }
     }
 
-    /// Wakes one consumer of each group for each message that it wants.
+    /// For each message, wakes one pop in each group whose queue and filter match the message.
     pub(super) fn wake_pops(&self, store: &MessageStore, arrivals: &[DispatchedMessage]) {
         let mut table = self.pops.0.lock();
-        let mut woken = 0;
+        let mut woken_count = 0;
         for arrival in arrivals {
             let topic = arrival.queue.topic();
             let Some(groups) = table.pops_by_topic_and_group.get(topic) else {
                 continue;
             };
-            let names: Vec<Box<str>> = groups.keys().cloned().collect();
-            let is_for = |wanted: &SuspendedPopCriteria| {
-                let queue = wanted.queue_id;
+            let group_names: Vec<Box<str>> = groups.keys().cloned().collect();
+            let matches_message = |criteria: &SuspendedPopCriteria| {
+                let queue = criteria.queue_id;
                 queue.is_none_or(|queue| queue == arrival.queue.queue_id())
-                    && store.matches_arrival(arrival, &wanted.filter.as_filter())
+                    && store.matches_arrival(arrival, &criteria.filter.as_filter())
             };
-            for group in names {
-                woken += table.wake_first(topic, &group, is_for).iter().count();
+            for group in group_names {
+                woken_count += table
+                    .wake_first(topic, &group, matches_message)
+                    .iter()
+                    .count();
             }
         }
         drop(table);
-        self.woke(woken);
+
+        self.subtract_woken_pops(woken_count);
     }
 }

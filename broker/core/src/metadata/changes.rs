@@ -1,4 +1,5 @@
-//! Changes of topics, consumer groups and users on their way into the [state log](crate::state_log).
+//! Changes of topics, consumer groups and users that are waiting to be appended to the [state
+//! log](crate::state_log).
 
 use std::collections::BTreeMap;
 
@@ -10,10 +11,12 @@ use store::PutError;
 
 use crate::access::users::AclUser;
 
-/// Largest topic, group or user in JSON. Every snapshot of the state log must be able to hold it.
+/// Maximum JSON size of a topic, group or user, because each must fit into every snapshot of the
+/// state log.
 const MAX_ROW_BYTES: u64 = 1 << 20;
 
-/// A consumer group: its settings, and for each topic what a 5.x tool has forbidden (353).
+/// The state log row of a consumer group: its settings, and the operations that a 5.x tool has
+/// forbidden on each topic (request 353).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SubscriptionGroupStateLogRow {
     /// The settings.
@@ -32,7 +35,8 @@ pub(crate) struct AclUserTableChanges {
     pub(crate) deleted: Vec<String>,
 }
 
-/// Has complete rows and never a difference, so it may be applied twice.
+/// A change of the metadata. It holds complete rows and never a difference, so applying it twice is
+/// harmless.
 #[derive(Clone, Debug)]
 pub(crate) enum MetadataChange {
     Topics(Vec<TopicConfig>),
@@ -46,7 +50,7 @@ pub fn json_size(row: &impl Serialize) -> u64 {
     json::to_string(row).len() as u64
 }
 
-/// The changes that a master shows, and that its state log has not appended yet.
+/// The changes that are already visible on a master, but not yet appended to its state log.
 #[derive(Default)]
 pub struct UnloggedMetadataChanges(Mutex<MetadataChangeQueue>);
 
@@ -59,40 +63,44 @@ struct MetadataChangeQueue {
 }
 
 impl UnloggedMetadataChanges {
-    /// Sets whether the broker is master. Otherwise its tables are copies, and changes are refused.
-    pub(crate) fn set_role(&self, master: bool) {
-        self.0.lock().is_replica = !master;
+    /// Sets whether the broker is master. On any other broker, the tables are replicas and changes
+    /// are rejected.
+    pub(crate) fn set_role(&self, is_master: bool) {
+        self.0.lock().is_replica = !is_master;
     }
 
-    /// Accepts a change. The caller holds the lock of its table, and shows the change before it
-    /// releases the lock.
+    /// Queues a change for the state log. The caller must hold the lock of the affected table, and
+    /// apply the change to that table before releasing the lock.
     pub(crate) fn push(&self, change: MetadataChange) -> Result<(), PutError> {
-        let largest = match &change {
+        let largest_row_size = match &change {
             MetadataChange::Topics(topics) => topics.iter().map(json_size).max(),
             MetadataChange::Groups(groups) => groups.iter().map(json_size).max(),
             MetadataChange::Users(changes) => changes.users.iter().map(json_size).max(),
             MetadataChange::GroupDeleted { group, .. } => Some(json_size(group)),
         };
+
         let mut queue = self.0.lock();
         if queue.is_replica {
             return Err(PutError::NotLeader);
         }
-        if let Some(size) = largest.filter(|size| *size > MAX_ROW_BYTES) {
+        if let Some(size) = largest_row_size.filter(|size| *size > MAX_ROW_BYTES) {
             let size = size as usize;
             let limit = MAX_ROW_BYTES as usize;
             return Err(PutError::MessageTooLarge { size, limit });
         }
+
         let is_being_deleted = |t: &TopicConfig| queue.topics_being_deleted.contains(&t.topic_name);
         if matches!(&change, MetadataChange::Topics(topics) if topics.iter().any(is_being_deleted))
         {
             return Err(PutError::Busy("the topic is being deleted"));
         }
+
         queue.changes.push(change);
         Ok(())
     }
 
-    /// Refuses a new topic of this name until [`Self::end_topic_deletion`], because it would get
-    /// the queues of the old one.
+    /// Rejects the creation of a topic with this name until [`Self::end_topic_deletion`], because
+    /// the new topic would inherit the queues of the old one.
     pub(crate) fn begin_topic_deletion(&self, topic: &str) -> Result<(), PutError> {
         let mut queue = self.0.lock();
         if queue.is_replica {
@@ -109,7 +117,7 @@ impl UnloggedMetadataChanges {
         }
     }
 
-    /// The changes, in their order.
+    /// A copy of the queued changes, oldest first.
     pub(crate) fn to_vec(&self) -> Vec<MetadataChange> {
         self.0.lock().changes.clone()
     }

@@ -1,5 +1,5 @@
-//! Combines offsets of a master and its slaves. These are functions over tables, without I/O and
-//! locks.
+//! Merges the consumer offsets of a master and its slaves. These functions work on plain tables,
+//! without I/O or locks.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,126 +14,175 @@ pub type ConsumerOffsetsByTopicAtGroup = BTreeMap<String, OffsetsByQueue>;
 /// Means that the master had no offset.
 pub const NO_OFFSET: i64 = -1;
 
-/// The offsets that a slave keeps for one group on one topic.
+/// Merges a master's offsets into a slave's `local` offsets, for one group on one topic. Returns
+/// the offsets that the slave keeps.
 ///
-/// `own` has the queues whose offset was committed to this slave, with the master's offset at that
-/// time. The slave keeps such an offset until the master has it, or until somebody resets or
-/// deletes it there. For all other queues the master's offset is copied when it has changed since
-/// the last response (`seen`), even if it is lower now. In the first answer after the master was
-/// away, changes cannot be seen. Then the higher offset is kept, because a killed master may have
-/// lost the offsets of its last seconds.
+/// `commit_bases` lists the queues whose offset was committed to this slave, each with the master's
+/// offset at that time. The slave keeps such an offset until the master has it, or until it is
+/// reset or deleted on the master. `commit_bases` is updated accordingly.
+///
+/// For all other queues, the master's offset is copied if it has changed since the master's
+/// previous response (`previous_master`), even if it is lower now. `previous_master` is `None` for
+/// the first response after the master was unreachable, so changes cannot be detected. The higher
+/// offset is then kept, because a killed master may have lost the offsets of its last seconds.
 pub fn offsets(
     local: &OffsetsByQueue,
-    own: &mut OffsetsByQueue,
-    seen: Option<&OffsetsByQueue>,
+    commit_bases: &mut OffsetsByQueue,
+    previous_master: Option<&OffsetsByQueue>,
     master: &OffsetsByQueue,
 ) -> OffsetsByQueue {
     let queues: BTreeSet<i32> = local.keys().chain(master.keys()).copied().collect();
-    let mut kept = OffsetsByQueue::new();
+    let mut merged_offsets = OffsetsByQueue::new();
     for queue in queues {
-        let here = local.get(&queue).copied();
-        let remote = master.get(&queue).copied();
-        let changed = seen.is_some_and(|seen| seen.get(&queue).copied() != remote);
-        let offset = match (here, own.get(&queue).copied()) {
-            (Some(here), Some(base)) if !changed || remote > Some(base) => {
-                Some(committed(here, base, remote))
+        let local_offset = local.get(&queue).copied();
+        let master_offset = master.get(&queue).copied();
+        let has_master_changed =
+            previous_master.is_some_and(|previous| previous.get(&queue).copied() != master_offset);
+
+        let offset = match (local_offset, commit_bases.get(&queue).copied()) {
+            // A commit to this slave, which no reset or deletion on the master has overridden.
+            (Some(local_offset), Some(base))
+                if !has_master_changed || master_offset > Some(base) =>
+            {
+                Some(resolve_slave_commit(local_offset, base, master_offset))
             }
-            (Some(here), None) if !changed => remote.map(|remote| remote.max(here)),
-            _ => remote,
+            // An earlier copy of the master's offset, which the master may have lost since.
+            (Some(local_offset), None) if !has_master_changed => {
+                master_offset.map(|offset| offset.max(local_offset))
+            }
+            _ => master_offset,
         };
-        match (offset == remote, remote) {
-            (true, _) => {
-                own.remove(&queue);
-            }
-            (false, Some(remote)) => {
-                own.entry(queue).and_modify(|base| *base = remote);
-            }
-            (false, None) => {}
+
+        // A commit to this slave stays pending until the master has the same offset.
+        if offset == master_offset {
+            commit_bases.remove(&queue);
+        } else if let Some(master_offset) = master_offset {
+            commit_bases
+                .entry(queue)
+                .and_modify(|base| *base = master_offset);
         }
-        kept.extend(offset.map(|offset| (queue, offset)));
+
+        merged_offsets.extend(offset.map(|offset| (queue, offset)));
     }
-    kept
+    merged_offsets
 }
 
-/// The offset that follows from one that was committed to a slave and from the master's, if the
-/// master logs its offsets. `base` is the master's offset that the slave knew at that time. Such a
-/// master has not lost any, so a lower one means a reset or a deletion, which ends the slave's.
+/// Chooses between an `offset` that was committed to a slave and the offset of a master that writes
+/// its offsets to the state log.
+///
+/// `base` is the master's offset that the slave knew at the time of the commit. Such a master never
+/// loses offsets, so an offset below `base` means a reset or a deletion, which overrides the
+/// slave's commit.
 pub fn with_logged(offset: i64, base: i64, master: Option<i64>) -> Option<i64> {
     if master.unwrap_or(NO_OFFSET) < base {
         master
     } else {
-        Some(committed(offset, base, master))
+        Some(resolve_slave_commit(offset, base, master))
     }
 }
 
-/// Chooses between an offset that was committed to a slave and the master's. `base` is the master's
-/// offset that the slave knew at that time. If the master's offset has changed since, the group has
-/// also read there, and the higher one is right. Otherwise the slave's is right, even if it is
-/// lower.
-fn committed(offset: i64, base: i64, master: Option<i64>) -> i64 {
+/// Chooses between an `offset` that was committed to a slave and the master's offset.
+///
+/// `base` is the master's offset that the slave knew at the time of the commit. If the master's
+/// offset has advanced since, the group has also consumed from the master, and the higher offset
+/// wins. Otherwise the slave's offset wins, even if it is lower.
+fn resolve_slave_commit(offset: i64, base: i64, master: Option<i64>) -> i64 {
     match master {
         Some(master) if master > base => master.max(offset),
         _ => offset,
     }
 }
 
-/// The offsets with which a returning master continues, computed from its own table, the version of
-/// that table, and the tables of its slaves.
+/// Merges the offset tables of its slaves into `master_table`, the table of a returning master.
 ///
-/// Offsets that were committed to a slave meanwhile are kept. All others are copies of this
-/// master's own table, and the newer version is right, even if offsets are lower. Several commits
-/// share a version, so with equal versions the higher offset is right. A stock slave does not
-/// report which offsets were committed to it, so its higher offsets are kept.
+/// Offsets that were committed to a slave in the meantime are kept. All other offsets of a slave
+/// are copies of this master's table, so the newer version wins, even if its offsets are lower.
+/// Several commits share a version, so with equal versions the higher offset wins. A stock slave
+/// does not report which offsets were committed to it, so its higher offsets are kept.
 ///
-/// `version` is `None` if the master's table follows from the log. No copy of it is newer then.
+/// `version` is the data version of `master_table`. It is `None` if the table was rebuilt from the
+/// state log, in which case no copy can be newer.
 pub fn returning_master_offsets(
-    own: &mut ConsumerOffsetsByTopicAtGroup,
+    master_table: &mut ConsumerOffsetsByTopicAtGroup,
     version: Option<i64>,
     slaves: &[ConsumerOffsetSerializeWrapper],
 ) {
-    let counter = |slave: &ConsumerOffsetSerializeWrapper| {
-        slave.data_version.map_or(0, |version| version.counter)
+    let mut slaves_by_version: Vec<_> = slaves.iter().collect();
+    slaves_by_version.sort_by_key(|slave| version_counter(slave));
+
+    // Merge all copies first, so that no copy overwrites a commit to another slave.
+    for slave in &slaves_by_version {
+        merge_copied_offsets(master_table, version, slave);
+    }
+    for slave in &slaves_by_version {
+        merge_slave_commits(master_table, version, slave);
+    }
+}
+
+/// Merges the offsets that a slave has only copied from the master.
+fn merge_copied_offsets(
+    master_table: &mut ConsumerOffsetsByTopicAtGroup,
+    master_version: Option<i64>,
+    slave: &ConsumerOffsetSerializeWrapper,
+) {
+    let is_stock_slave = slave.slave_commit_table.is_none();
+    let version_order = if is_stock_slave {
+        Ordering::Equal
+    } else {
+        master_version.map_or(Ordering::Less, |version| {
+            version_counter(slave).cmp(&version)
+        })
     };
-    let mut slaves: Vec<_> = slaves.iter().collect();
-    slaves.sort_by_key(|slave| counter(slave));
-    let base = |slave: &ConsumerOffsetSerializeWrapper, key: &str, queue: i32| {
-        let commits = slave.slave_commit_table.as_ref()?;
-        commits.get(key)?.get(&queue).copied()
-    };
-    for slave in &slaves {
-        let age = match slave.slave_commit_table {
-            Some(_) => version.map_or(Ordering::Less, |version| counter(slave).cmp(&version)),
-            None => Ordering::Equal,
-        };
-        for (key, queues) in &slave.offset_table {
-            for (queue, remote) in queues {
-                if age == Ordering::Less || base(slave, key, *queue).is_some() {
-                    continue;
-                }
-                let offset = own.entry(key.clone()).or_default().entry(*queue);
-                let offset = offset.or_insert(*remote);
-                *offset = match age {
-                    Ordering::Greater => *remote,
-                    _ => (*offset).max(*remote),
-                };
+    if version_order == Ordering::Less {
+        return;
+    }
+
+    for (key, queues) in &slave.offset_table {
+        for (&queue, &slave_offset) in queues {
+            if commit_base(slave, key, queue).is_some() {
+                continue;
+            }
+            let master_offsets = master_table.entry(key.clone()).or_default();
+            let offset = master_offsets.entry(queue).or_insert(slave_offset);
+            if version_order == Ordering::Greater || slave_offset > *offset {
+                *offset = slave_offset;
             }
         }
     }
-    for slave in &slaves {
-        for (key, queues) in &slave.offset_table {
-            for (queue, remote) in queues {
-                if let Some(base) = base(slave, key, *queue) {
-                    let queues = own.entry(key.clone()).or_default();
-                    let master = queues.get(queue).copied();
-                    let offset = match version {
-                        Some(_) => Some(committed(*remote, base, master)),
-                        None => with_logged(*remote, base, master),
-                    };
-                    queues.extend(offset.map(|offset| (*queue, offset)));
-                }
-            }
+}
+
+/// Merges the offsets that consumers have committed directly to a slave.
+fn merge_slave_commits(
+    master_table: &mut ConsumerOffsetsByTopicAtGroup,
+    master_version: Option<i64>,
+    slave: &ConsumerOffsetSerializeWrapper,
+) {
+    for (key, queues) in &slave.offset_table {
+        for (&queue, &slave_offset) in queues {
+            let Some(base) = commit_base(slave, key, queue) else {
+                continue;
+            };
+
+            let master_offsets = master_table.entry(key.clone()).or_default();
+            let master_offset = master_offsets.get(&queue).copied();
+            let offset = match master_version {
+                Some(_) => Some(resolve_slave_commit(slave_offset, base, master_offset)),
+                None => with_logged(slave_offset, base, master_offset),
+            };
+            master_offsets.extend(offset.map(|offset| (queue, offset)));
         }
     }
+}
+
+/// The counter of a slave's data version; 0 if the slave reports no version.
+fn version_counter(slave: &ConsumerOffsetSerializeWrapper) -> i64 {
+    slave.data_version.map_or(0, |version| version.counter)
+}
+
+/// If the offset of this queue was committed to the slave: the master's offset at that time.
+fn commit_base(slave: &ConsumerOffsetSerializeWrapper, key: &str, queue: i32) -> Option<i64> {
+    let commits = slave.slave_commit_table.as_ref()?;
+    commits.get(key)?.get(&queue).copied()
 }
 
 #[cfg(test)]
@@ -264,8 +313,8 @@ mod tests {
                 vec![slave(3, 50, Some(10)), slave(3, 60, Some(10))],
                 Some(60),
             ),
-            // Copies of the master's own table: the newer one is right, and with equal versions the
-            // higher offset.
+            // Copies of the master's own table: the newer version wins, and with equal versions the
+            // higher offset wins.
             (Some(10), vec![slave(4, 2, None)], Some(2)),
             (Some(10), vec![slave(3, 12, None)], Some(12)),
             (Some(2), vec![slave(2, 10, None)], Some(2)),

@@ -35,28 +35,29 @@ impl MessageRequestModeManager {
         self.table.lock().clone()
     }
 
-    /// How the group consumes the topic; `None` if nobody has decided.
+    /// The mode in which the group consumes the topic; `None` if no mode has been set.
     pub fn get(&self, topic: &str, group: &str) -> Option<SetMessageRequestModeRequestBody> {
         let table = self.table.lock();
         let groups = table.message_request_mode_map.get(topic)?;
         groups.get(group).cloned()
     }
 
-    /// All decisions.
+    /// The modes of all groups on all topics.
     pub fn rows(&self) -> Vec<SetMessageRequestModeRequestBody> {
         let table = self.table.lock();
         let topics = table.message_request_mode_map.values();
         topics.flat_map(|groups| groups.values().cloned()).collect()
     }
 
-    /// Decides how a group consumes a topic.
+    /// Sets the mode in which a group consumes a topic.
     pub(crate) fn set(&self, mode: SetMessageRequestModeRequestBody) {
         let mut table = self.table.lock();
         insert(&mut table, mode);
         self.save(&table);
     }
 
-    /// Replaces all decisions. Of two for the same group and topic, the later one counts.
+    /// Replaces all modes. If `modes` has two entries for the same group and topic, the later one
+    /// wins.
     pub(crate) fn replace(&self, modes: Vec<SetMessageRequestModeRequestBody>) {
         let mut table = MessageRequestModeSerializeWrapper::default();
         modes.into_iter().for_each(|mode| insert(&mut table, mode));
@@ -69,7 +70,7 @@ impl MessageRequestModeManager {
         self.replace(modes);
     }
 
-    /// Replaces the table by the master's.
+    /// Replaces the table with the master's.
     pub fn sync_from_master(&self, master: MessageRequestModeSerializeWrapper) {
         let mut table = self.table.lock();
         if *table != master {

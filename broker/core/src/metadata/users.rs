@@ -1,13 +1,13 @@
-//! The users of 5.3 and their permissions, stored in `config/users.json`. They are also in the state
-//! log, and slaves copy them from their master. (Upstream keeps them in RocksDB, on each broker for
-//! itself.)
+//! The users of RocketMQ 5.3 access control and their permissions, stored in `config/users.json`.
+//! They are also in the state log, and slaves copy them from their master. (Upstream keeps them in
+//! RocksDB, separately on each broker.)
 //!
-//! The super users in the configuration of a broker always exist there, unless the table has a row
-//! with their name.
+//! The super users in a broker's configuration always exist on that broker. A row of the table with
+//! the same name overrides them.
 //!
-//! A backup has the file without its passwords if they are in the log, where they are encrypted.
-//! After a restore with another secret, the users keep their permissions, and cannot sign in until
-//! they get a new password.
+//! If the passwords are in the state log, where they are encrypted, a backup contains the file
+//! without them. After a restore with a different secret, users keep their permissions, but cannot
+//! sign in until they get a new password.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -32,19 +32,20 @@ use crate::metadata::changes::{
 use crate::node::settings::AuthSettings;
 use crate::quota::QuotaLimiter;
 
-/// More changes than a master can make in a millisecond.
+/// How many versions are reserved for each millisecond. This exceeds the number of changes that a
+/// master can make in that time; see [`AclUserManager::begin_term`].
 const VERSIONS_PER_MS: i64 = 1_000;
-/// The version of a table from a backup, which lacks the passwords. It replaces the table of an
-/// empty replica, and any table with a change replaces it.
+/// The version of a table that was restored from a backup, and so lacks the passwords. Such a table
+/// replaces that of an empty replica, but is replaced by any table that has seen a change.
 const RESTORED_VERSION: i64 = 1;
 
 /// All users, as in the file and in the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AclUserTableSnapshot {
-    /// Grows with each change.
+    /// The version of the table, which grows with each change.
     pub data_version: DataVersion,
-    /// The users, by name.
+    /// The users, sorted by name.
     pub users: Vec<AclUser>,
 }
 
@@ -62,21 +63,21 @@ struct UsersFile {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum PasswordLocation {
-    /// The broker has no secret to encrypt them with.
+    /// Only in the file, because the broker has no secret to encrypt them for the state log.
     #[default]
     File,
     FileAndLog,
-    /// The file comes from a backup.
+    /// Only in the state log, because the file comes from a backup.
     Log,
 }
 
 type CompiledAclUsersByName =
     std::collections::HashMap<Arc<str>, Arc<CompiledAclUser>, foldhash::fast::RandomState>;
 
-/// Users, ready for decisions.
+/// The users, compiled for fast access checks.
 #[derive(Clone, Default)]
 struct CompiledAclUserTable {
-    /// Differs from that of all tables that were in force before.
+    /// Distinguishes this table from all tables that were in effect before it.
     generation: u64,
     data_version: DataVersion,
     accounts: CompiledAclUsersByName,
@@ -92,7 +93,7 @@ impl CompiledAclUserTable {
         table
     }
 
-    /// A table that replaces this one. Its users keep what they have used of their quotas.
+    /// Builds a table to replace this one. Users that are in both tables keep their quota usage.
     fn replaced(&self, data_version: DataVersion, users: Vec<AclUser>) -> Self {
         Self {
             generation: 0,
@@ -108,8 +109,8 @@ impl CompiledAclUserTable {
 
     fn compile(&self, user: AclUser) -> (Arc<str>, Arc<CompiledAclUser>) {
         let name: Arc<str> = user.username.as_str().into();
-        let before = self.accounts.get(&name).map(Arc::as_ref);
-        (name, Arc::new(CompiledAclUser::new(user, before)))
+        let previous = self.accounts.get(&name).map(Arc::as_ref);
+        (name, Arc::new(CompiledAclUser::new(user, previous)))
     }
 
     fn users(&self) -> Vec<AclUser> {
@@ -126,7 +127,7 @@ impl CompiledAclUserTable {
     }
 }
 
-/// Why a change of users was not made.
+/// Why a change of users was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum AclUserChangeError {
     #[error(transparent)]
@@ -159,7 +160,7 @@ pub struct AclUserManager {
     table: ArcSwap<CompiledAclUserTable>,
     write_lock: Mutex<()>,
     master_since_ms: AtomicI64,
-    /// Refused requests.
+    /// Counts the requests that were denied.
     pub denial_counters: AclDenialCounters,
 }
 
@@ -175,15 +176,18 @@ impl AclUserManager {
     ) -> Result<Self, config_file::ConfigFileError> {
         let file: UsersFile = config_file::read(&path)?.unwrap_or_default();
         let mut stored = file.table;
+
+        // A backup has no passwords, but those of the configured super users are known.
         if file.password_location == PasswordLocation::Log {
             stored.data_version.counter = RESTORED_VERSION;
-            for configured in &settings.super_users {
+            for super_user in &settings.super_users {
                 let mut users = stored.users.iter_mut();
-                if let Some(user) = users.find(|user| user.username == configured.username) {
-                    user.password.clone_from(&configured.password);
+                if let Some(user) = users.find(|user| user.username == super_user.username) {
+                    user.password.clone_from(&super_user.password);
                 }
             }
         }
+
         let manager = Self {
             path,
             config_writer,
@@ -205,25 +209,28 @@ impl AclUserManager {
             master_since_ms: AtomicI64::new(0),
             denial_counters: AclDenialCounters::default(),
         };
+
+        // Rewrite the file if it records the wrong location, unless it still awaits its passwords.
         let is_outdated = !stored.users.is_empty()
-            && ![PasswordLocation::Log, manager.password_location]
-                .contains(&file.password_location);
-        manager.show(CompiledAclUserTable::of(stored.data_version, stored.users));
+            && file.password_location != PasswordLocation::Log
+            && file.password_location != manager.password_location;
+        manager.publish(CompiledAclUserTable::of(stored.data_version, stored.users));
         if is_outdated {
             manager.save();
         }
         Ok(manager)
     }
 
-    /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it
-    /// needs; both are called only if the decision depends on them.
+    /// Authenticates and authorizes a request with the code `request_code`. `is_signed` verifies
+    /// its signature, and `required_permissions` computes the permissions that it needs. Each is
+    /// called only if the decision depends on it.
     pub fn authorize<'a>(
         &self,
-        request: i32,
-        from: IpAddr,
+        request_code: i32,
+        client_ip: IpAddr,
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
-        wanted: impl FnOnce() -> RequiredAclPermissions<'a>,
+        required_permissions: impl FnOnce() -> RequiredAclPermissions<'a>,
     ) -> Result<(), AclAccessDenied> {
         let AuthSettings {
             authorization_enabled,
@@ -231,20 +238,22 @@ impl AclUserManager {
             authorization_exempt_codes: authorization_whitelist,
             ..
         } = &self.settings;
+
         let needs_permission =
-            *authorization_enabled && !authorization_whitelist.contains(&request);
-        if !needs_permission && authentication_whitelist.contains(&request) {
+            *authorization_enabled && !authorization_whitelist.contains(&request_code);
+        if !needs_permission && authentication_whitelist.contains(&request_code) {
             return Ok(());
         }
+
         let account = self.authenticate(access_key, is_signed)?;
         if needs_permission {
-            account.authorize(from, &wanted())
+            account.authorize(client_ip, &required_permissions())
         } else {
             Ok(())
         }
     }
 
-    /// The user who has signed a request.
+    /// Verifies the signature of a request, and returns the user who has signed it.
     pub fn authenticate(
         &self,
         access_key: Option<&str>,
@@ -260,7 +269,7 @@ impl AclUserManager {
         Ok(account)
     }
 
-    /// Differs from that of all tables that were in force before.
+    /// A number that changes whenever the user table is replaced, and is never reused.
     pub fn generation(&self) -> u64 {
         self.table.load().generation
     }
@@ -284,7 +293,7 @@ impl AclUserManager {
             .collect()
     }
 
-    /// All users, by name, with those of the configuration.
+    /// All users, sorted by name, including the configured super users.
     pub fn all(&self) -> Vec<AclUser> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
         for (name, account) in &self.configured_super_users {
@@ -294,29 +303,30 @@ impl AclUserManager {
         table.users()
     }
 
-    /// Changes a user. `make` gets the current row and returns the new one, or `None` to delete the
-    /// user. If both are equal, nothing happens.
+    /// Creates, changes or deletes a user. `update` receives the current user, if any, and returns
+    /// the new one, or `None` to delete the user. If both are equal, nothing happens.
     pub fn change(
         &self,
         name: &str,
-        make: impl FnOnce(Option<&AclUser>) -> Result<Option<AclUser>, AclUserChangeError>,
+        update: impl FnOnce(Option<&AclUser>) -> Result<Option<AclUser>, AclUserChangeError>,
     ) -> Result<(), AclUserChangeError> {
-        let _one = self.write_lock.lock();
-        let before = self.find(name);
-        let before = before.as_ref().map(|account| &account.user);
-        let after = make(before)?;
-        if after.as_ref() == before {
+        let _writing = self.write_lock.lock();
+        let account = self.find(name);
+        let old_user = account.as_ref().map(|account| &account.user);
+        let new_user = update(old_user)?;
+
+        if new_user.as_ref() == old_user {
             return Ok(());
         }
-        if after.is_none() && self.configured_super_users.contains_key(name) {
+        if new_user.is_none() && self.configured_super_users.contains_key(name) {
             return Err(AclUserChangeError::Configured(name.to_owned()));
         }
-        Ok(self.put(name, after)?)
+        Ok(self.put(name, new_user)?)
     }
 
-    /// Creates those of these users that do not exist. Returns their number.
+    /// Creates the users that do not exist yet, and returns how many were created.
     pub fn add_missing(&self, mut users: Vec<AclUser>) -> Result<usize, PutError> {
-        let _one = self.write_lock.lock();
+        let _writing = self.write_lock.lock();
         users.retain(|user| self.find(&user.username).is_none());
         for user in &users {
             self.put(&user.username, Some(user.clone()))?;
@@ -326,6 +336,7 @@ impl AclUserManager {
 
     /// The table, with all unlogged changes.
     pub fn snapshot(&self) -> AclUserTableSnapshot {
+        // Wait for a writer that has queued a change but not yet published it.
         drop(self.write_lock.lock());
         self.table.load().to_table()
     }
@@ -335,35 +346,47 @@ impl AclUserManager {
         self.table.load().data_version
     }
 
-    /// Users whose names follow after this one, up to about `limit` bytes. Also returns the last
-    /// name if there are more.
-    pub fn page_after(&self, after: &str, limit: u64) -> (AclUserTableSnapshot, Option<String>) {
+    /// One page of the table: the users whose names sort after `after`, up to about `max_bytes`. If
+    /// more users remain, also returns the last name of the page.
+    pub fn page_after(
+        &self,
+        after: &str,
+        max_bytes: u64,
+    ) -> (AclUserTableSnapshot, Option<String>) {
         let table = self.table.load();
-        let mut part = AclUserTableSnapshot {
+        let mut page = AclUserTableSnapshot {
             data_version: table.data_version,
             users: Vec::new(),
         };
-        let mut bytes = 0;
+
+        let mut page_bytes = 0;
         for user in table.users() {
             if user.username.as_str() <= after {
                 continue;
             }
-            if bytes >= limit {
-                let last = part.users.last().map(|user| user.username.clone());
-                return (part, last);
+            if page_bytes >= max_bytes {
+                let last_name = page.users.last().map(|user| user.username.clone());
+                return (page, last_name);
             }
-            bytes += json_size(&user);
-            part.users.push(user);
+            page_bytes += json_size(&user);
+            page.users.push(user);
         }
-        (part, None)
+        (page, None)
     }
 
-    /// Replaces the table by the master's. `known` is the version from before that was fetched: if
-    /// the log has brought another one since, it may be newer, and nothing happens.
-    pub fn sync_from_master(&self, known: DataVersion, master: AclUserTableSnapshot) {
-        let _one = self.write_lock.lock();
-        if self.data_version() == known && known != master.data_version {
-            self.show(
+    /// Replaces the table with the master's. `version_before_fetch` is this table's version from
+    /// before the master's table was fetched. If the state log has changed this table since, it may
+    /// be newer than the master's, so nothing happens.
+    pub fn sync_from_master(
+        &self,
+        version_before_fetch: DataVersion,
+        master: AclUserTableSnapshot,
+    ) {
+        let _writing = self.write_lock.lock();
+        if self.data_version() == version_before_fetch
+            && version_before_fetch != master.data_version
+        {
+            self.publish(
                 self.table
                     .load()
                     .replaced(master.data_version, master.users),
@@ -372,25 +395,27 @@ impl AclUserManager {
         }
     }
 
-    /// Replaces the table by one with a later change: that of a slave, or of the log.
-    /// Returns false if it has not.
+    /// Replaces the table with `other`, from a slave or from the state log, if `other` has a higher
+    /// version. Returns whether the table was replaced.
     pub fn replace_if_newer(&self, other: AclUserTableSnapshot) -> bool {
-        let _one = self.write_lock.lock();
+        let _writing = self.write_lock.lock();
         let is_newer = other.data_version.counter > self.data_version().counter;
         if is_newer {
-            self.show(self.table.load().replaced(other.data_version, other.users));
+            self.publish(self.table.load().replaced(other.data_version, other.users));
             self.save();
         }
         is_newer
     }
 
     /// Call this when the broker becomes master. Its changes then have higher versions than those
-    /// of a former master, even if that one goes on because it does not know that it was replaced.
+    /// of a former master, even if the former master keeps making changes because it does not know
+    /// that it was replaced.
     pub(crate) fn begin_term(&self, now_ms: i64) {
         self.master_since_ms.store(now_ms, Ordering::Release);
     }
 
-    /// Call this after the users of the log were applied.
+    /// Logs a warning if restored users have no password. Call this after the users from the state
+    /// log have been applied.
     pub(crate) fn warn_of_missing_passwords(&self) {
         let mut users = self.all();
         users.retain(|user| user.password.is_empty());
@@ -402,10 +427,12 @@ impl AclUserManager {
         }
     }
 
-    /// Replaces or deletes one user. Each change has a version of its own, so that two tables with
-    /// the same version are equal, wherever their logs end.
+    /// Replaces or deletes one user. Each change gets its own version, so that two tables with the
+    /// same version are equal, no matter where their logs end.
     fn put(&self, name: &str, user: Option<AclUser>) -> Result<(), PutError> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
+
+        // The new version must exceed those of former masters and that of a restored table.
         let version = &mut table.data_version;
         version.next_version(self.clock.now_ms());
         let since_ms = self.master_since_ms.load(Ordering::Acquire);
@@ -413,22 +440,25 @@ impl AclUserManager {
             .counter
             .max(since_ms.saturating_mul(VERSIONS_PER_MS))
             .max(RESTORED_VERSION + 1);
+
         self.changes_pending_state_log
             .push(MetadataChange::Users(AclUserTableChanges {
                 version: *version,
                 users: Vec::from_iter(user.clone()),
                 deleted: Vec::from_iter(user.is_none().then(|| name.to_owned())),
             }))?;
+
         match user {
             Some(user) => table.put(user),
             None => drop(table.accounts.remove(name)),
         }
-        self.show(table);
+        self.publish(table);
         self.save();
         Ok(())
     }
 
-    fn show(&self, mut table: CompiledAclUserTable) {
+    /// Puts a table into effect, under a new generation.
+    fn publish(&self, mut table: CompiledAclUserTable) {
         static GENERATION: AtomicU64 = AtomicU64::new(1);
         table.generation = GENERATION.fetch_add(1, Ordering::Relaxed);
         self.table.store(Arc::new(table));

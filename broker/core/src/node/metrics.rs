@@ -9,8 +9,8 @@ use remoting::metrics::RequestsByCodeCounter;
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-/// Upper bounds of the latency histogram in microseconds; one more bucket has all higher values.
-/// They include the bounds of upstream's classes (request 28, `putMessageDistributeTime`).
+/// Upper bounds of the latency buckets in microseconds; one extra bucket holds all higher values.
+/// They include the bounds of upstream's buckets (`putMessageDistributeTime` in request 28).
 const LATENCY_BOUNDS_US: [u64; 19] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 200_000, 500_000,
     1_000_000, 2_000_000, 3_000_000, 4_000_000, 5_000_000, 10_000_000,
@@ -39,7 +39,7 @@ impl LatencyHistogram {
         }
     }
 
-    /// The longest duration.
+    /// The longest recorded duration, in milliseconds.
     pub fn max_ms(&self) -> u64 {
         self.max_us.load(Ordering::Relaxed) / 1000
     }
@@ -56,21 +56,22 @@ impl LatencyHistogram {
             .sum()
     }
 
-    /// An upper bound, in milliseconds, for the given share of all values; 0 without values.
+    /// An upper bound, in milliseconds, for the quantile `share` (from 0 to 1); 0 if no values were
+    /// recorded.
     pub fn quantile_ms(&self, share: f64) -> f64 {
         let total = self.count_between(0, u64::MAX) as f64;
-        let mut seen = 0;
+        let mut cumulative_count = 0;
         for (bound, count) in LATENCY_BOUNDS_US.iter().zip(&self.buckets) {
-            seen += count.load(Ordering::Relaxed);
-            if total > 0.0 && seen as f64 >= total * share {
+            cumulative_count += count.load(Ordering::Relaxed);
+            if total > 0.0 && cumulative_count as f64 >= total * share {
                 return *bound as f64 / 1000.0;
             }
         }
         self.max_ms() as f64
     }
 
-    /// Upper bounds in seconds with the number of values up to each and above the one before, and
-    /// the sum in seconds.
+    /// Returns the buckets, and the sum of all values in seconds. Each bucket is its upper bound in
+    /// seconds and its own count, which is not cumulative.
     pub fn buckets(&self) -> (Vec<(f64, u64)>, f64) {
         let bounds = LATENCY_BOUNDS_US.iter().map(|us| *us as f64 / 1e6);
         let counts = self.buckets.iter().map(|n| n.load(Ordering::Relaxed));
@@ -103,21 +104,22 @@ impl FailedSendCounter {
     /// Counts a send with this response code.
     #[cold]
     pub fn record(&self, code: i32) {
-        let index = BROKER_FAILURES.iter().position(|known| *known == code);
+        let index = BROKER_FAILURES.iter().position(|failure| *failure == code);
         let count = &mut self.0.lock()[index.unwrap_or(BROKER_FAILURES.len())];
         count.total += 1;
         count.last_at = Some(Instant::now());
     }
 
-    /// The count of each status since the start. Those with 0 are included, because Prometheus
-    /// would not see their first send as an increase otherwise.
+    /// The number of failed sends for each status since startup. Statuses with a count of 0 are
+    /// included, because Prometheus would otherwise not see their first failure as an increase.
     pub fn by_status(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
         let statuses = BROKER_FAILURES.map(response_code::name).into_iter();
         let totals = self.0.lock().map(|count| count.total);
         statuses.chain(["OTHER"]).zip(totals)
     }
 
-    /// The same for the statuses that have occurred within `window`, without `OTHER`.
+    /// The total number of failed sends for each status that has occurred within the last `window`,
+    /// excluding `OTHER`.
     pub fn recent(&self, window: Duration) -> BTreeMap<String, u64> {
         let counts = *self.0.lock();
         BROKER_FAILURES
@@ -132,15 +134,16 @@ impl FailedSendCounter {
 /// Counters that only `/metrics` shows.
 #[derive(Debug, Default)]
 pub struct BrokerMetrics {
-    /// Time from reading a send to its response.
+    /// Time from reading a send request to responding to it.
     pub put_latency: LatencyHistogram,
-    /// Sends that were refused, or stored with another status than `SEND_OK`.
+    /// Sends that were rejected, or stored with a status other than `SEND_OK`.
     pub failed_sends: FailedSendCounter,
     /// Transactions that were committed.
     pub committed_transactions: AtomicU64,
     /// Transactions that were rolled back.
     pub rolled_back_transactions: AtomicU64,
-    /// Requests besides those that move messages: a count by code would slow these down.
+    /// Requests by code. Requests that transfer messages are excluded, because counting would slow
+    /// them down.
     pub requests: RequestsByCodeCounter,
 }
 

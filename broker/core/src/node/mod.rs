@@ -30,11 +30,11 @@ use crate::access::plain::PlainAclManager;
 use crate::config_file;
 use crate::node::settings::BrokerSettings;
 
-/// The budget of a broker without a memory limit. With the tail ring and the program itself it fits
-/// the 128 MiB that the operator requests by default.
+/// The memory budget of a broker without a memory limit. Together with the commit log's tail cache
+/// and the program itself, it fits into the 128 MiB that the operator requests by default.
 const DEFAULT_MEMORY_BUDGET_BYTES: usize = 64 << 20;
-/// How long a master may leave forwarded oneway requests unread, as it does under a low quota. A
-/// master that has failed is noticed much earlier, by TCP.
+/// How long a master may leave forwarded oneway requests unread, as it does under a low quota. TCP
+/// detects a failed master much earlier.
 pub const MAX_FORWARDING_STALL: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Why [`BrokerNode::write_config`] failed.
@@ -56,21 +56,21 @@ pub enum BrokerLifecyclePhase {
     Starting = 0,
     /// Serving all requests.
     Running = 1,
-    /// Refusing sends and still serving pulls. The broker unregisters.
+    /// Rejecting sends but still serving pulls, while the broker unregisters.
     Draining = 2,
     /// Closing.
     Stopped = 3,
 }
 
-/// The broker itself.
+/// The identity, configuration and lifecycle state of this broker.
 pub struct BrokerNode {
-    /// The settings with which it was started.
+    /// The settings with which the broker was started.
     pub settings: BrokerSettings,
     /// The clock, which tests can replace.
     pub clock: Arc<dyn Clock>,
-    /// Its role in its group.
+    /// The broker's role in its group.
     pub role: ReplicaRoleWatch,
-    /// Upstream's statistics.
+    /// The statistics that upstream also keeps (`BrokerStatsManager`).
     pub stats: Arc<BrokerStatsManager>,
     /// Memory for the requests and unsent responses of all ports.
     pub memory: MemoryBudget,
@@ -82,16 +82,16 @@ pub struct BrokerNode {
     pub tls: Arc<TlsContext>,
     /// Accounts and their permissions, if `aclEnable` is set.
     pub acl: Option<Arc<PlainAclManager>>,
-    /// Time of the start, in ms since 1970.
+    /// When the broker started, in ms since 1970.
     pub boot_timestamp: i64,
-    /// The same on the monotonic clock.
+    /// When the broker started, on the monotonic clock.
     pub booted_at: Duration,
     config: ArcSwap<BrokerConfig>,
     config_version: Mutex<DataVersion>,
-    /// Why a master does not serve yet. It is set while the master asks its slaves for what it may
-    /// have lost.
+    /// Why a master does not serve yet. Set while the master queries its slaves for data that it
+    /// may have lost.
     not_serving_reason: Mutex<Option<String>>,
-    /// Set when a master has asked its slaves. They may connect then, although the master is not
+    /// Set once a master has queried its slaves. They may then connect, although the master is not
     /// registered yet.
     accepts_slaves: AtomicBool,
     store_host: SocketAddr,
@@ -112,9 +112,9 @@ pub struct BrokerNodeInitParams {
     pub settings: BrokerSettings,
     /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// The first role.
+    /// The initial role.
     pub role: ReplicaRoleAndMasterInfo,
-    /// Upstream's statistics.
+    /// The statistics that upstream also keeps (`BrokerStatsManager`).
     pub stats: Arc<BrokerStatsManager>,
     /// Requests registrations with the name servers.
     pub registrar: NamesrvRegistrar,
@@ -142,33 +142,36 @@ impl BrokerNode {
             listen_address,
             ha_port,
         } = parts;
-        let raw = &settings.raw_config;
+
+        let raw_config = &settings.raw_config;
         let store_host = SocketAddr::new(settings.advertised_ip, listen_address.port());
+        let memory = match (
+            usize::try_from(raw_config.memory_budget_bytes),
+            settings.memory_limit_bytes,
+        ) {
+            (Ok(bytes @ 1..), _) => MemoryBudget::new(bytes),
+            (_, Some(limit)) => MemoryBudget::within(limit),
+            (_, None) => MemoryBudget::new(DEFAULT_MEMORY_BUDGET_BYTES),
+        };
+
         Self {
             role: ReplicaRoleWatch::new(role),
             stats,
-            memory: match (
-                usize::try_from(raw.memory_budget_bytes),
-                settings.memory_limit_bytes,
-            ) {
-                (Ok(bytes @ 1..), _) => MemoryBudget::new(bytes),
-                (_, Some(limit)) => MemoryBudget::within(limit),
-                (_, None) => MemoryBudget::new(DEFAULT_MEMORY_BUDGET_BYTES),
-            },
+            memory,
             metrics: Arc::new(BrokerMetrics::default()),
             registrar,
             tls,
             acl,
             boot_timestamp: clock.now_ms(),
             booted_at: clock.monotonic(),
-            config: ArcSwap::from_pointee(raw.clone()),
+            config: ArcSwap::from_pointee(raw_config.clone()),
             config_version: Mutex::default(),
             not_serving_reason: Mutex::default(),
             accepts_slaves: AtomicBool::new(false),
             store_host,
             ha_port,
             listen_address,
-            added_message_properties: ArcSwap::from_pointee(added_properties(raw)),
+            added_message_properties: ArcSwap::from_pointee(added_properties(raw_config)),
             unique_key_prefix: unique_key_prefix(settings.advertised_ip, clock.now_ms()),
             unique_key_counter: AtomicU32::new(0),
             total_memory_bytes: store::memory_bytes(settings.memory_limit_bytes),
@@ -180,7 +183,8 @@ impl BrokerNode {
         }
     }
 
-    /// A new client for requests to name servers. They know no users, so it signs nothing.
+    /// A new client for requests to name servers. Name servers have no users, so the client does
+    /// not sign its requests.
     pub fn name_server_client(&self) -> RemotingClient {
         RemotingClient::new(ClientConfig {
             tls: Some(Arc::clone(&self.tls)),
@@ -193,7 +197,8 @@ impl BrokerNode {
         RemotingClient::new(self.client_config())
     }
 
-    /// The same for requests of clients. A long response has its memory before it is read.
+    /// A new client for forwarding client requests to other brokers. It signs like
+    /// [`Self::client`], and reserves memory for a large response before reading it.
     pub fn forwarding_client(&self) -> RemotingClient {
         let mut config = self.client_config();
         config.connection_limits.forwarded_response_pool = Some(self.memory.responses.clone());
@@ -214,22 +219,23 @@ impl BrokerNode {
         self.config.load_full()
     }
 
-    /// Changes the configuration in memory. Returns the old and the new one.
+    /// Changes the configuration in memory. Returns the old and the new configuration.
     pub fn change_config(
         &self,
         change: impl FnOnce(&mut BrokerConfig),
     ) -> (Arc<BrokerConfig>, Arc<BrokerConfig>) {
         let mut version = self.config_version.lock();
-        let before = self.config.load_full();
-        let mut config = BrokerConfig::clone(&before);
+        let old_config = self.config.load_full();
+        let mut config = BrokerConfig::clone(&old_config);
         change(&mut config);
         config.clamp();
-        let after = Arc::new(config);
-        self.config.store(Arc::clone(&after));
+        let new_config = Arc::new(config);
+
+        self.config.store(Arc::clone(&new_config));
         self.added_message_properties
-            .store(Arc::new(added_properties(&after)));
+            .store(Arc::new(added_properties(&new_config)));
         version.next_version(self.clock.now_ms());
-        (before, after)
+        (old_config, new_config)
     }
 
     /// The version of the configuration, which grows with each change.
@@ -245,7 +251,9 @@ impl BrokerNode {
         let Some(path) = &self.settings.config_path else {
             return Err(BrokerConfigWriteError::NoFile);
         };
-        let _one_writer = self.config_version.lock();
+
+        // This lock also serializes writers of the file.
+        let _writing = self.config_version.lock();
         let text = std::fs::read(path)?;
         let merged = config::broker::merge_file(&text, changes)?;
         Ok(config_file::write(path, &merged)?)
@@ -281,7 +289,7 @@ impl BrokerNode {
         self.phase.fetch_max(phase as u8, Ordering::AcqRel) < phase as u8
     }
 
-    /// Why a master does not serve yet, while it asks its slaves for what it may have lost.
+    /// Why a master does not serve yet, while it queries its slaves for data that it may have lost.
     pub fn catch_up_reason(&self) -> Option<String> {
         self.not_serving_reason.lock().clone()
     }
@@ -297,15 +305,17 @@ impl BrokerNode {
     }
 
     /// Sets what [`Self::accepts_slaves`] returns.
-    pub fn allow_slaves(&self, allowed: bool) {
-        self.accepts_slaves.store(allowed, Ordering::Release);
+    pub fn allow_slaves(&self, is_allowed: bool) {
+        self.accepts_slaves.store(is_allowed, Ordering::Release);
     }
 
-    /// `brokerIP1:listenPort`, as registered.
+    /// The address that the broker registers for clients: `brokerIP1:listenPort`.
     pub fn address(&self) -> String {
         let config = self.config.load();
-        let is_changed = ![0, self.settings.raw_config.listen_port].contains(&config.listen_port);
-        let port = if is_changed {
+        // Register the port that is really bound, unless `listenPort` was changed at runtime.
+        let is_port_changed =
+            config.listen_port != 0 && config.listen_port != self.settings.raw_config.listen_port;
+        let port = if is_port_changed {
             config.listen_port
         } else {
             self.listen_address.port()
@@ -313,7 +323,7 @@ impl BrokerNode {
         self.settings.address_for_clients(&config, port)
     }
 
-    /// The registered address for slaves.
+    /// The registered address to which slaves connect for replication.
     pub fn ha_address(&self) -> String {
         self.settings
             .address_for_brokers(&self.config.load(), self.ha_port)
@@ -340,7 +350,7 @@ impl BrokerNode {
         self.added_message_properties.load()
     }
 
-    /// Size of the newest part of the log that counts as "in memory"
+    /// Size of the newest part of the log that is assumed to be in memory
     /// (`accessMessageInMemoryMaxRatio`).
     pub fn in_memory_bytes(&self) -> u64 {
         let ratio =
@@ -348,7 +358,7 @@ impl BrokerNode {
         self.total_memory_bytes / 100 * ratio
     }
 
-    /// A unique key for a message whose producer has not set one (4.9).
+    /// Generates a unique key for a message whose producer has not set one (as RocketMQ 4.9 does).
     pub fn next_unique_key(&self) -> String {
         let counter = self.unique_key_counter.fetch_add(1, Ordering::Relaxed);
         let [a, b, _, _] = (self.clock.now_ms() as u32).to_be_bytes();
@@ -402,8 +412,8 @@ fn unique_key_prefix(ip: IpAddr, boot_timestamp: i64) -> String {
         IpAddr::V4(ip) => hex(&ip.octets()),
         IpAddr::V6(ip) => hex(&ip.octets()),
     };
-    // Clients use a hash of their class loader here. We use the start time, so that two processes
-    // with the same id differ.
+    // Clients use a hash of their class loader here. The broker uses its start time, so that two
+    // processes with the same process id get different prefixes.
     let start = (boot_timestamp / 1000) as u32;
     format!("{ip}{:04X}{start:08X}", std::process::id() as u16)
 }

@@ -8,12 +8,12 @@ use protocol::body::TopicConfig;
 use runtime::sync::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-/// Longest delay of a response that waits for the registration of a new topic.
+/// Maximum time for which a response waits for the registration of a new topic.
 const REGISTRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the registration thread.
 pub enum NamesrvRegistrarCommand {
-    /// These topics have changed. The number counts such requests.
+    /// Register these changed topics. The number is the sequence number of this change.
     Topics(Vec<String>, u64),
     /// A send has created this topic. Create it on every other master of the cluster, too.
     Spread(TopicConfig),
@@ -38,7 +38,7 @@ impl std::fmt::Debug for NamesrvRegistrar {
     }
 }
 
-/// What other threads may know about registrations.
+/// The registration status that the registration thread shares with other threads.
 #[derive(Debug, Default)]
 pub struct NamesrvRegistrationState {
     /// Number of name servers that accepted the last registration.
@@ -49,13 +49,14 @@ pub struct NamesrvRegistrationState {
     pub has_ever_registered: AtomicBool,
     /// Number of topic changes that were sent to the thread.
     pub requested_topic_change_count: AtomicU64,
-    /// Number of topic changes that every registered name server has.
+    /// Number of topic changes that have reached every name server with which the broker is
+    /// registered.
     pub registered_topic_change_count: AtomicU64,
     /// Notifies when `registered_topic_change_count` has changed.
     pub topic_changes_registered: Notify,
-    /// Tells a former master that stops to wait no longer for its successor.
+    /// Notifies a former master that is shutting down to stop waiting for its successor.
     pub shutdown_grace_period_ended: Notify,
-    /// The last error, while there is one.
+    /// The error of the last registration, or `None` if it succeeded.
     pub last_error: Mutex<Option<String>>,
 }
 
@@ -75,13 +76,13 @@ impl NamesrvRegistrationState {
         self.has_ever_registered.load(Ordering::Acquire)
     }
 
-    /// The last error, while there is one.
+    /// The error of the last registration, or `None` if it succeeded.
     pub fn last_error(&self) -> Option<String> {
         self.last_error.lock().clone()
     }
 }
 
-/// The data for the registration thread, before it is started.
+/// The inputs with which the registration thread is started.
 pub struct NamesrvRegistrationWorkerInputs {
     /// Requests to the thread.
     pub commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>,
@@ -90,7 +91,7 @@ pub struct NamesrvRegistrationWorkerInputs {
 }
 
 impl NamesrvRegistrar {
-    /// Creates the handle, and the data for the thread.
+    /// Creates the handle, and the inputs for the registration thread.
     pub fn new() -> (Self, NamesrvRegistrationWorkerInputs) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let state = Arc::new(NamesrvRegistrationState::default());
@@ -108,63 +109,56 @@ impl NamesrvRegistrar {
 
     /// Reports that these topics are new or have changed. They are registered at once.
     pub fn topics_changed(&self, topics: Vec<String>) {
-        let number = self
+        let sequence_number = self
             .state
             .requested_topic_change_count
             .fetch_add(1, Ordering::AcqRel)
             + 1;
         let _ = self
             .commands
-            .send(NamesrvRegistrarCommand::Topics(topics, number));
+            .send(NamesrvRegistrarCommand::Topics(topics, sequence_number));
     }
 
     /// Whether every registered name server has all topic changes so far.
     pub fn is_up_to_date(&self) -> bool {
-        self.state
-            .registered_topic_change_count
-            .load(Ordering::Acquire)
-            >= self
-                .state
-                .requested_topic_change_count
-                .load(Ordering::Acquire)
+        let state = &self.state;
+        let registered_count = state.registered_topic_change_count.load(Ordering::Acquire);
+        let requested_count = state.requested_topic_change_count.load(Ordering::Acquire);
+        registered_count >= requested_count
     }
 
-    /// Waits until every registered name server has all topic changes so far, but only for a
-    /// limited time. A client that gets a success asks the name servers next.
+    /// Waits, for a limited time, until all topic changes so far have reached every name server
+    /// with which the broker is registered. This matters because a client that receives a success
+    /// response queries the name servers next.
     pub async fn wait_up_to_date(&self) {
-        let wanted = self
-            .state
-            .requested_topic_change_count
-            .load(Ordering::Acquire);
-        let settled = async {
+        let state = &self.state;
+        let requested_count = state.requested_topic_change_count.load(Ordering::Acquire);
+        let registration = async {
             loop {
-                let moved = self.state.topic_changes_registered.notified();
-                if self
-                    .state
-                    .registered_topic_change_count
-                    .load(Ordering::Acquire)
-                    >= wanted
-                {
+                // Subscribe before checking, so that no notification is missed.
+                let notified = state.topic_changes_registered.notified();
+                if state.registered_topic_change_count.load(Ordering::Acquire) >= requested_count {
                     return;
                 }
-                moved.await;
+                notified.await;
             }
         };
-        let _ = tokio::time::timeout(REGISTRATION_WAIT_TIMEOUT, settled).await;
+        let _ = tokio::time::timeout(REGISTRATION_WAIT_TIMEOUT, registration).await;
     }
 
-    /// Waits until a name server has accepted a registration, and the others have, too, unless
-    /// there is an error.
+    /// Waits until all known name servers have accepted a registration. If there is an error, one
+    /// name server is enough.
     pub async fn wait_registered(&self) {
         loop {
-            let moved = self.state.topic_changes_registered.notified();
-            let registered = self.state.registered_servers();
-            if registered > 0
-                && (registered == self.state.known_servers() || self.state.last_error().is_some())
+            let notified = self.state.topic_changes_registered.notified();
+            let registered_count = self.state.registered_servers();
+            if registered_count > 0
+                && (registered_count == self.state.known_servers()
+                    || self.state.last_error().is_some())
             {
                 return;
             }
-            moved.await;
+            notified.await;
         }
     }
 
@@ -186,13 +180,13 @@ impl NamesrvRegistrar {
 
     /// Unregisters from every name server and ends the thread. Later requests are ignored.
     pub async fn stop(&self) {
-        let (done, wait) = oneshot::channel();
+        let (stopped_sender, stopped_receiver) = oneshot::channel();
         if self
             .commands
-            .send(NamesrvRegistrarCommand::Stop(done))
+            .send(NamesrvRegistrarCommand::Stop(stopped_sender))
             .is_ok()
         {
-            let _ = wait.await;
+            let _ = stopped_receiver.await;
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::service::ServiceWakeupSignal;
 /// Who decides which broker of a group is its master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicationMode {
-    /// The configuration (`brokerRole`).
+    /// The configuration fixes the roles (`brokerRole`).
     Fixed,
     /// The controller in the name servers (`enableControllerMode`).
     Controller,
@@ -41,11 +41,11 @@ impl ReplicationMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ReplicaRole {
-    /// Accepts sends. The others of its group copy its log.
+    /// Accepts sends. The other brokers of its group replicate its log.
     Master = 0,
-    /// Copies a master's log and refuses sends.
+    /// Replicates a master's log and rejects sends.
     Slave = 1,
-    /// There is no decision yet. The broker is not registered.
+    /// The role has not been decided yet, and the broker is not registered.
     Undecided = 2,
 }
 
@@ -70,7 +70,8 @@ pub struct MasterAddress {
     pub ha_address: Option<String>,
 }
 
-/// A role with its details. It is replaced as a whole.
+/// A broker's role, together with its broker id, its master's addresses and the term. These values
+/// are always replaced together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaRoleAndMasterInfo {
     /// Master, slave, or undecided.
@@ -94,6 +95,7 @@ impl ReplicaRoleAndMasterInfo {
                 term: 1,
             };
         }
+
         let role = match config.broker_role {
             BrokerRole::Slave => ReplicaRole::Slave,
             BrokerRole::AsyncMaster | BrokerRole::SyncMaster => ReplicaRole::Master,
@@ -109,9 +111,10 @@ impl ReplicaRoleAndMasterInfo {
         }
     }
 
-    /// Makes it [`ReplicaRole::Undecided`].
+    /// Gives up the role, leaving it [`ReplicaRole::Undecided`].
     pub fn withdraw(&mut self) {
-        (self.role, self.broker_id) = (ReplicaRole::Undecided, -1);
+        self.role = ReplicaRole::Undecided;
+        self.broker_id = -1;
     }
 }
 
@@ -119,17 +122,18 @@ impl ReplicaRoleAndMasterInfo {
 #[derive(Debug)]
 pub struct ReplicaRoleWatch {
     current: watch::Sender<Arc<ReplicaRoleAndMasterInfo>>,
-    /// [`ReplicaRoleAndMasterInfo::role`] as an atomic, for reads in every request.
+    /// A copy of [`ReplicaRoleAndMasterInfo::role`], so that every request can read it without a
+    /// lock.
     role: AtomicU8,
     signal: Arc<ServiceWakeupSignal>,
 }
 
 impl ReplicaRoleWatch {
-    /// Begins with this role.
-    pub fn new(first: ReplicaRoleAndMasterInfo) -> Self {
+    /// Creates the watch with an initial role.
+    pub fn new(initial_role: ReplicaRoleAndMasterInfo) -> Self {
         Self {
-            role: AtomicU8::new(first.role as u8),
-            current: watch::Sender::new(Arc::new(first)),
+            role: AtomicU8::new(initial_role.role as u8),
+            current: watch::Sender::new(Arc::new(initial_role)),
             signal: Arc::default(),
         }
     }
@@ -150,20 +154,20 @@ impl ReplicaRoleWatch {
 
     /// Changes the role under the lock. Subscribers are notified if it has changed.
     pub(crate) fn update(&self, change: impl FnOnce(&mut ReplicaRoleAndMasterInfo)) {
-        self.current.send_if_modified(|now| {
-            let mut next = ReplicaRoleAndMasterInfo::clone(now);
+        self.current.send_if_modified(|current| {
+            let mut next = ReplicaRoleAndMasterInfo::clone(current);
             change(&mut next);
-            let changed = **now != next;
-            if changed {
+            let is_changed = **current != next;
+            if is_changed {
                 self.role.store(next.role as u8, Ordering::Release);
-                *now = Arc::new(next);
+                *current = Arc::new(next);
                 self.signal.wake();
             }
-            changed
+            is_changed
         });
     }
 
-    /// Woken by every change of the role.
+    /// The signal that is woken by every role change.
     pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }

@@ -25,20 +25,18 @@ use super::role::ReplicationMode;
 use crate::access::users::{AclUser, AclUserType};
 
 impl BrokerSettings {
-    /// Checks combinations of values, and derives other settings.
+    /// Validates `config`, including combinations of values, and derives the other settings.
     pub fn new(mut config: BrokerConfig) -> Result<Self, ConfigError> {
         check_switches(&config)?;
         normalize_identity(&mut config)?;
         check_ranges(&config)?;
-        let delay_levels = match parse_delay_levels(&config.message_delay_level) {
-            Some(levels) => levels,
-            None => {
-                return refuse(
-                    "messageDelayLevel",
-                    &config.message_delay_level,
-                    "expected delays such as `1s 5s 1m 2h 1d` separated by blanks",
-                );
-            }
+
+        let Some(delay_levels) = parse_delay_levels(&config.message_delay_level) else {
+            return refuse(
+                "messageDelayLevel",
+                &config.message_delay_level,
+                "expected delays such as `1s 5s 1m 2h 1d` separated by blanks",
+            );
         };
         let Some(delete_when) = parse_delete_when(&config.delete_when) else {
             return refuse(
@@ -47,24 +45,14 @@ impl BrokerSettings {
                 "expected hours 00 to 23 separated by `;`",
             );
         };
-        // Nobody can connect to the address that stands for all.
-        for host in [&mut config.broker_ip1, &mut config.broker_ip2] {
-            if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
-                host.clear();
-            }
-        }
-        if config.bind_address == "localhost" {
-            config.bind_address = Ipv4Addr::LOCALHOST.to_string();
-        }
-        let bind_address: IpAddr = match config.bind_address.parse() {
-            Ok(address) => address,
-            Err(_) => {
-                return refuse(
-                    "bindAddress",
-                    &config.bind_address,
-                    "expected an IP address of this machine, or 0.0.0.0",
-                );
-            }
+
+        normalize_addresses(&mut config);
+        let Ok(bind_address) = config.bind_address.parse::<IpAddr>() else {
+            return refuse(
+                "bindAddress",
+                &config.bind_address,
+                "expected an IP address of this machine, or 0.0.0.0",
+            );
         };
         if matches!(config.listen_port, 1 | 2) {
             return refuse(
@@ -73,49 +61,31 @@ impl BrokerSettings {
                 "the VIP channel port would be below 1",
             );
         }
-        let host = |key: &'static str, text: &str| match (text, AdvertisedHost::read(text)) {
-            ("", _) => Ok(None),
-            (_, Some(host)) => Ok(Some(host)),
-            (_, None) => refuse(key, text, "expected an IP address or a host name"),
-        };
-        let host_for_clients = host("brokerIP1", &config.broker_ip1)?;
-        host("brokerIP2", &config.broker_ip2)?;
+
+        let host_for_clients = parse_host("brokerIP1", &config.broker_ip1)?;
+        parse_host("brokerIP2", &config.broker_ip2)?;
         let advertised_ip = match &host_for_clients {
             Some(AdvertisedHost::Ip(ip)) => *ip,
             _ if !bind_address.is_unspecified() => bind_address,
             _ => local_address(),
         };
+
         let proxies = &config.proxy_protocol_trusted_addresses;
         let trusted_proxies = proxies
             .parse::<TrustedProxies>()
             .or_else(|error| refuse("proxyProtocolTrustedAddresses", proxies, error.to_string()))?;
+
         let store_root: PathBuf = config.store_path_root_dir.clone().into();
         check_store_paths(&config)?;
         config.clamp();
+
         let (credentials, authentication) = auth_settings(&config)?;
         let dledger = dledger_config(&config)?;
         if let Some(group) = &dledger {
-            if config.authentication_enabled
-                && credentials.as_ref().is_none_or(|c| c.secret_key.is_empty())
-            {
-                return refuse(
-                    "authenticationEnabled",
-                    "true",
-                    "a dledger group replicates its users only with innerClientAuthenticationCredentials: give all members the same",
-                );
-            }
-            // In a dledger group only the election decides who is master.
-            config.broker_role = BrokerRole::SyncMaster;
-            config.broker_id = 0;
-            config.store_path_commit_log = match config.store_path_dledger_commit_log.as_str() {
-                "" => store_root
-                    .join(format!("dledger-{}", config.d_leger_self_id))
-                    .to_string_lossy()
-                    .into_owned(),
-                directory => directory.to_owned(),
-            };
+            configure_dledger_member(&mut config, credentials.as_deref(), &store_root)?;
             tracing::debug!(group = group.group, "a member of a group");
         }
+
         Ok(BrokerSettings {
             replication_mode: ReplicationMode::of(&config),
             dledger,
@@ -173,8 +143,64 @@ fn refuse<T>(
     })
 }
 
+/// Clears an unspecified address (`0.0.0.0` or `::`) in `brokerIP1` and `brokerIP2`, because nobody
+/// can connect to it. Replaces `bindAddress=localhost` by the loopback address.
+fn normalize_addresses(config: &mut BrokerConfig) {
+    for host in [&mut config.broker_ip1, &mut config.broker_ip2] {
+        if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+            host.clear();
+        }
+    }
+
+    if config.bind_address == "localhost" {
+        config.bind_address = Ipv4Addr::LOCALHOST.to_string();
+    }
+}
+
+/// Parses the value of `brokerIP1` or `brokerIP2`. Returns `None` if the key is not set.
+fn parse_host(key: &'static str, text: &str) -> Result<Option<AdvertisedHost>, ConfigError> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match AdvertisedHost::read(text) {
+        Some(host) => Ok(Some(host)),
+        None => refuse(key, text, "expected an IP address or a host name"),
+    }
+}
+
+/// Checks that a member of a dledger group has the credentials that it needs, and overrides the
+/// keys that dledger mode determines.
+fn configure_dledger_member(
+    config: &mut BrokerConfig,
+    credentials: Option<&Credentials>,
+    store_root: &Path,
+) -> Result<(), ConfigError> {
+    let has_secret = credentials.is_some_and(|c| !c.secret_key.is_empty());
+    if config.authentication_enabled && !has_secret {
+        return refuse(
+            "authenticationEnabled",
+            "true",
+            "a dledger group needs innerClientAuthenticationCredentials to replicate its users: set the same value on all members",
+        );
+    }
+
+    // In a dledger group only the election decides who is master.
+    config.broker_role = BrokerRole::SyncMaster;
+    config.broker_id = 0;
+
+    config.store_path_commit_log = match config.store_path_dledger_commit_log.as_str() {
+        "" => store_root
+            .join(format!("dledger-{}", config.d_leger_self_id))
+            .to_string_lossy()
+            .into_owned(),
+        directory => directory.to_owned(),
+    };
+    Ok(())
+}
+
+/// Rejects features that are enabled together with a conflicting one, or without a prerequisite.
 fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
-    for (key, on, reason) in [
+    for (key, is_invalid, reason) in [
         (
             "enableControllerMode",
             config.enable_controller_mode && config.enable_dleger_commit_log,
@@ -183,7 +209,7 @@ fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
         (
             "enableControllerMode",
             config.enable_controller_mode && split_addresses(&config.controller_addr).is_empty(),
-            "controllerAddr must have the addresses in controllerDLegerPeers of the name servers",
+            "controllerAddr must list the addresses from the name servers' controllerDLegerPeers",
         ),
         (
             "authorizationEnabled",
@@ -191,13 +217,14 @@ fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
             "without authenticationEnabled=true, clients could claim to be any user",
         ),
     ] {
-        if on {
+        if is_invalid {
             return refuse(key, true, reason);
         }
     }
     Ok(())
 }
 
+/// Makes the broker id consistent with the role, and validates the cluster and broker names.
 fn normalize_identity(config: &mut BrokerConfig) -> Result<(), ConfigError> {
     match config.broker_role {
         // The election decides, and a slave is promoted instead of acting for its master.
@@ -206,23 +233,24 @@ fn normalize_identity(config: &mut BrokerConfig) -> Result<(), ConfigError> {
             return refuse(
                 "brokerId",
                 config.broker_id,
-                "a slave has an id of 1 or above; 0 is its master's",
+                "a slave has an id of 1 or above; the id 0 is reserved for the master",
             );
         }
         BrokerRole::Slave => {}
         // A master always has the id 0, whatever was set (upstream `BrokerStartup`).
         BrokerRole::AsyncMaster | BrokerRole::SyncMaster => config.broker_id = 0,
     }
+
     for (key, value) in [
         ("brokerClusterName", &config.broker_cluster_name),
         ("brokerName", &config.broker_name),
     ] {
-        let good = !value.is_empty()
+        let is_valid = !value.is_empty()
             && value.len() <= MAX_NAME_BYTES
             && value.bytes().all(|b| {
                 b.is_ascii_alphanumeric() || matches!(b, b'%' | b'|' | b'_' | b'-' | b'.')
             });
-        if !good {
+        if !is_valid {
             return refuse(
                 key,
                 value,
@@ -264,72 +292,38 @@ fn check_store_paths(config: &BrokerConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// The broker's own credentials, and the users and exemptions that the configuration names.
+/// Returns the credentials with which this broker calls other brokers, and the super users and
+/// exempt request codes that the configuration names.
 fn auth_settings(
     config: &BrokerConfig,
 ) -> Result<(Option<Arc<Credentials>>, AuthSettings), ConfigError> {
-    let credentials = |key: &'static str, given: &RedactedString| match given.0.as_str() {
-        "" => Ok(None),
-        text => match serde_json::from_str::<Credentials>(text) {
-            Ok(read) => Ok(Some(Arc::new(read))),
-            // The reason would quote the text.
-            Err(_) => {
-                let expected = "expected {\"accessKey\":\"…\",\"secretKey\":\"…\"}";
-                refuse(key, REDACTED, expected)
-            }
-        },
-    };
-    let other = credentials(
+    let alternate_credentials = parse_credentials(
         "otherInnerClientAuthenticationCredentials",
         &config.other_inner_client_authentication_credentials,
     )?;
-    let credentials = credentials(
+    let credentials = parse_credentials(
         "innerClientAuthenticationCredentials",
         &config.inner_client_authentication_credentials,
     )?;
-    let mut super_users = Vec::new();
-    match config.init_authentication_user.0.as_str() {
-        "" => {}
-        text => match serde_json::from_str::<UserInfo>(text).map(|user| AclUser::create(&user)) {
-            Ok(Ok(user)) => super_users.push(AclUser {
-                user_type: AclUserType::Super,
-                ..user
-            }),
-            // The reason would quote the text.
-            _ => {
-                return refuse(
-                    "initAuthenticationUser",
-                    REDACTED,
-                    "expected {\"username\":\"…\",\"password\":\"…\"}",
-                );
-            }
-        },
-    }
+
+    let mut super_users = Vec::from_iter(parse_initial_user(config)?);
     super_users.extend(
         credentials
             .iter()
-            .chain(&other)
+            .chain(&alternate_credentials)
             .filter(|user| !user.access_key.is_empty() && !user.secret_key.is_empty())
             .map(|user| AclUser::administrator(&user.access_key, &user.secret_key)),
     );
-    let codes = |key: &'static str, text: &str| {
-        let codes: Result<Vec<i32>, _> = text
-            .split(',')
-            .map(str::trim)
-            .filter(|code| !code.is_empty())
-            .map(str::parse)
-            .collect();
-        codes.or_else(|_| refuse(key, text, "expected request codes such as `30,31`"))
-    };
+
     let authentication = AuthSettings {
         super_users,
-        alternate_inner_credentials: other,
+        alternate_inner_credentials: alternate_credentials,
         authorization_enabled: config.authorization_enabled,
-        authentication_exempt_codes: codes(
+        authentication_exempt_codes: parse_request_codes(
             "authenticationWhitelist",
             &config.authentication_whitelist,
         )?,
-        authorization_exempt_codes: codes(
+        authorization_exempt_codes: parse_request_codes(
             "authorizationWhitelist",
             &config.authorization_whitelist,
         )?,
@@ -337,82 +331,92 @@ fn auth_settings(
     Ok((credentials, authentication))
 }
 
+/// Parses the JSON value of a key with credentials. Returns `None` if the key is not set.
+fn parse_credentials(
+    key: &'static str,
+    json: &RedactedString,
+) -> Result<Option<Arc<Credentials>>, ConfigError> {
+    if json.0.is_empty() {
+        return Ok(None);
+    }
+    match serde_json::from_str::<Credentials>(&json.0) {
+        Ok(credentials) => Ok(Some(Arc::new(credentials))),
+        // The parser's error is omitted, because it could quote the secret.
+        Err(_) => {
+            let expected = "expected {\"accessKey\":\"…\",\"secretKey\":\"…\"}";
+            refuse(key, REDACTED, expected)
+        }
+    }
+}
+
+/// Parses `initAuthenticationUser` as a super user. Returns `None` if the key is not set.
+fn parse_initial_user(config: &BrokerConfig) -> Result<Option<AclUser>, ConfigError> {
+    let json = config.init_authentication_user.0.as_str();
+    if json.is_empty() {
+        return Ok(None);
+    }
+
+    match serde_json::from_str::<UserInfo>(json).map(|user| AclUser::create(&user)) {
+        Ok(Ok(user)) => Ok(Some(AclUser {
+            user_type: AclUserType::Super,
+            ..user
+        })),
+        // The error is omitted, because it could quote the password.
+        _ => refuse(
+            "initAuthenticationUser",
+            REDACTED,
+            "expected {\"username\":\"…\",\"password\":\"…\"}",
+        ),
+    }
+}
+
+/// Parses a comma-separated list of request codes.
+fn parse_request_codes(key: &'static str, text: &str) -> Result<Vec<i32>, ConfigError> {
+    let codes: Result<Vec<i32>, _> = text
+        .split(',')
+        .map(str::trim)
+        .filter(|code| !code.is_empty())
+        .map(str::parse)
+        .collect();
+    codes.or_else(|_| refuse(key, text, "expected request codes such as `30,31`"))
+}
+
+/// Reads the keys of a dledger group. Returns `None` unless `enableDLegerCommitLog` is set.
 fn dledger_config(config: &BrokerConfig) -> Result<Option<DLedgerConfig>, ConfigError> {
     if !config.enable_dleger_commit_log {
         return Ok(None);
     }
-    let refuse = |key: &'static str, value: &str, reason: String| ConfigError::Refused {
-        key,
-        value: value.to_owned(),
-        reason,
-    };
-    let me = &config.d_leger_self_id;
-    let self_id = id_of(me).ok_or_else(|| {
-        refuse(
+
+    let self_name = &config.d_leger_self_id;
+    let Some(self_id) = id_of(self_name) else {
+        return refuse(
             "dLegerSelfId",
-            me,
-            "must be nK, K a number from 0".to_owned(),
-        )
-    })?;
-    let list = &config.d_leger_peers;
-    let mut peers = BTreeMap::new();
-    for entry in list.split(';').map(str::trim).filter(|e| !e.is_empty()) {
-        let parsed = entry.split_once('-').and_then(|(name, address)| {
-            let (host, port) = address.rsplit_once(':')?;
-            let port: u16 = port.parse().ok()?;
-            (!host.is_empty()).then_some((id_of(name)?, address.to_owned(), port))
-        });
-        let Some((peer, address, _)) = parsed else {
-            return Err(refuse(
-                "dLegerPeers",
-                list,
-                format!("{entry} is not nK-host:port"),
-            ));
-        };
-        if peers.insert(peer, address).is_some() {
-            return Err(refuse(
-                "dLegerPeers",
-                list,
-                format!("{entry} is not the only one of its id"),
-            ));
-        }
-    }
-    if peers.len() > MAX_MEMBERS {
-        let most = MAX_MEMBERS;
-        return Err(refuse(
-            "dLegerPeers",
-            list,
-            format!("a group has {most} members at most"),
-        ));
-    }
-    let port = peers
+            self_name,
+            "must be nK, where K is a number starting at 0",
+        );
+    };
+
+    let peers = parse_dledger_peers(&config.d_leger_peers)?;
+    let Some(port) = peers
         .get(&self_id)
-        .and_then(|a| a.rsplit_once(':')?.1.parse().ok())
-        .ok_or_else(|| {
-            refuse(
-                "dLegerPeers",
-                list,
-                format!("{me} (dLegerSelfId) is not among them"),
-            )
-        })?;
+        .and_then(|address| address.rsplit_once(':')?.1.parse::<u16>().ok())
+    else {
+        let reason = format!("{self_name} (dLegerSelfId) is not among them");
+        return refuse("dLegerPeers", &config.d_leger_peers, reason);
+    };
+
     let preferred_leader = match config.preferred_leader_id.as_str() {
         "" => None,
-        name => Some(
-            id_of(name)
-                .filter(|id| peers.contains_key(id))
-                .ok_or_else(|| {
-                    refuse(
-                        "preferredLeaderId",
-                        name,
-                        "is not one of dLegerPeers".to_owned(),
-                    )
-                })?,
-        ),
+        name => match id_of(name) {
+            Some(id) if peers.contains_key(&id) => Some(id),
+            _ => return refuse("preferredLeaderId", name, "is not one of dLegerPeers"),
+        },
     };
     let group = match config.d_leger_group.as_str() {
         "" => config.broker_name.clone(),
         name => name.to_owned(),
     };
+
     Ok(Some(DLedgerConfig {
         group,
         self_id,
@@ -420,6 +424,35 @@ fn dledger_config(config: &BrokerConfig) -> Result<Option<DLedgerConfig>, Config
         port,
         preferred_leader,
     }))
+}
+
+/// Parses `dLegerPeers` into the `host:port` of each member, by id.
+fn parse_dledger_peers(list: &str) -> Result<BTreeMap<u64, String>, ConfigError> {
+    let mut peers = BTreeMap::new();
+    for entry in list.split(';').map(str::trim).filter(|e| !e.is_empty()) {
+        let Some((id, address)) = parse_dledger_peer(entry) else {
+            return refuse("dLegerPeers", list, format!("{entry} is not nK-host:port"));
+        };
+        if peers.insert(id, address.to_owned()).is_some() {
+            return refuse("dLegerPeers", list, format!("{entry} has a duplicate id"));
+        }
+    }
+
+    if peers.len() > MAX_MEMBERS {
+        let reason = format!("a group can have at most {MAX_MEMBERS} members");
+        return refuse("dLegerPeers", list, reason);
+    }
+    Ok(peers)
+}
+
+/// Splits `nK-host:port` into the member's id and its address.
+fn parse_dledger_peer(entry: &str) -> Option<(u64, &str)> {
+    let (name, address) = entry.split_once('-')?;
+    let (host, port) = address.rsplit_once(':')?;
+    if host.is_empty() || port.parse::<u16>().is_err() {
+        return None;
+    }
+    Some((id_of(name)?, address))
 }
 
 /// The settings of a member of a dledger group (`enableDLegerCommitLog`).
@@ -431,7 +464,7 @@ pub struct DLedgerConfig {
     pub self_id: u64,
     /// `host:port` of each member, by id.
     pub peers: BTreeMap<u64, String>,
-    /// The port of its own address.
+    /// The port of this member's own address in `peers`.
     pub port: u16,
     /// `preferredLeaderId`.
     pub preferred_leader: Option<u64>,
@@ -447,8 +480,8 @@ pub fn own_pod() -> Option<String> {
     std::env::var("POD_NAME").ok()
 }
 
-/// How the log of the member `own_id` calls the member `id` of its dledger group: by its pod, as
-/// `rocketctl status` does, or else `nK`.
+/// The name under which the member `own_id` logs the member `id` of its dledger group: the name of
+/// its pod, as in `rocketctl status`, or else `nK`.
 pub fn display_name(own_id: u64, id: u64) -> String {
     let pod = own_pod().and_then(|own| sibling_pod(&own, own_id, id));
     pod.unwrap_or_else(|| name_of(id))
@@ -460,7 +493,7 @@ fn sibling_pod(own_pod: &str, own_id: u64, id: u64) -> Option<String> {
     Some(format!("{stateful_set}-{}", id.checked_sub(1)?))
 }
 
-/// The id of `nK`.
+/// The id K + 1 of the member with the name `nK`.
 pub fn id_of(name: &str) -> Option<u64> {
     let number: u32 = name.strip_prefix('n')?.parse().ok()?;
     Some(u64::from(number) + 1)
@@ -469,19 +502,20 @@ pub fn id_of(name: &str) -> Option<u64> {
 /// Longest name of a cluster or broker. This is upstream's limit for topics, because both names are
 /// also topics.
 const MAX_NAME_BYTES: usize = 127;
-/// Longest host name of the DNS.
+/// Maximum length of a DNS host name.
 const MAX_HOST_BYTES: usize = 253;
-/// How long the start waits until the name in advertisedHost can be resolved.
+/// How long startup waits for the name in `advertisedHost` to resolve.
 const ADVERTISED_HOST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same for a name in brokerIP1. After this time the broker starts without it.
+/// How long startup waits for a name in `brokerIP1` to resolve. After this time the broker starts
+/// without having resolved it.
 const BROKER_IP1_TIMEOUT: Duration = Duration::from_secs(5);
 const ADVERTISED_HOST_PAUSE: Duration = Duration::from_millis(500);
 
-/// The address of this broker for others.
+/// The host at which clients and other brokers reach this broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum AdvertisedHost {
     Ip(IpAddr),
-    /// A name, which the others resolve themselves.
+    /// A host name, which clients and other brokers resolve themselves.
     Name(String),
 }
 
@@ -491,16 +525,18 @@ impl AdvertisedHost {
         if let Ok(ip) = literal.unwrap_or(text).parse() {
             return Some(Self::Ip(ip));
         }
-        // Text with only digits and dots is a wrong IP address.
-        let good = text.len() <= MAX_HOST_BYTES
+
+        // Text with only digits and dots is a malformed IP address, not a host name.
+        let is_host_name = text.len() <= MAX_HOST_BYTES
             && text.bytes().any(|b| b.is_ascii_alphabetic())
             && text
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'));
-        good.then(|| Self::Name(text.to_owned()))
+        is_host_name.then(|| Self::Name(text.to_owned()))
     }
 
-    /// `None` if the text names no host to which anybody could connect.
+    /// Parses a host. Returns `None` if the text is malformed or an unspecified address, to which
+    /// nobody can connect.
     fn reachable(text: &str) -> Option<Self> {
         Self::read(text).filter(|host| !matches!(host, Self::Ip(ip) if ip.is_unspecified()))
     }
@@ -522,7 +558,7 @@ impl fmt::Display for AdvertisedHost {
     }
 }
 
-/// The checked settings, including those that depend on the machine.
+/// The validated settings of a broker, including those that depend on the machine.
 #[derive(Clone, Debug)]
 pub struct BrokerSettings {
     /// The values as they were set.
@@ -550,7 +586,8 @@ pub struct BrokerSettings {
     pub delay_levels: Vec<Duration>,
     /// Hours of the day at which expired files are deleted.
     pub delete_when_hours: Vec<u8>,
-    /// How long pulls are served after the broker has unregistered.
+    /// How long a stopping broker keeps serving pulls after it has unregistered from the name
+    /// servers.
     pub shutdown_drain: Duration,
     /// How long a master that stops waits for its slaves.
     pub shutdown_grace_period: Duration,
@@ -562,27 +599,27 @@ pub struct BrokerSettings {
     pub config_file_hash: String,
     /// The file given with `-c`.
     pub config_path: Option<PathBuf>,
-    /// The user did not set `httpPort`. If another server needs the port, the broker does without
-    /// it.
+    /// Whether `httpPort` was left at its default. If so, the broker gives up that port when
+    /// another server needs it.
     pub is_default_http_port: bool,
-    /// Settings of TLS from the command line; they win over `tlsConfigFile`.
+    /// TLS settings from the command line. They take precedence over `tlsConfigFile`.
     pub tls_options: Vec<(String, String)>,
     /// `-Drocketmq.home.dir` or `ROCKETMQ_HOME`.
     pub rocketmq_home: Option<String>,
-    /// The user of this broker for its requests to other brokers.
+    /// The credentials with which this broker signs its requests to other brokers.
     pub inner_client_credentials: Option<Arc<Credentials>>,
-    /// The access control of 5.3.
+    /// Settings of the access control that RocketMQ 5.3 introduced.
     pub authentication: AuthSettings,
 }
 
-/// Settings for the users of 5.3.
+/// Settings of the authentication and authorization that RocketMQ 5.3 introduced.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AuthSettings {
     /// Super users that always exist.
     pub super_users: Vec<AclUser>,
     /// `otherInnerClientAuthenticationCredentials`.
     pub alternate_inner_credentials: Option<Arc<Credentials>>,
-    /// Permissions are checked.
+    /// Whether permissions are checked.
     pub authorization_enabled: bool,
     /// Request codes that need no user.
     pub authentication_exempt_codes: Vec<i32>,
@@ -591,7 +628,7 @@ pub struct AuthSettings {
 }
 
 impl BrokerSettings {
-    /// Directory of the files with accounts.
+    /// The directory of the ACL files, which define accounts.
     pub fn acl_dir(&self) -> PathBuf {
         let home = self.rocketmq_home.as_ref().filter(|home| !home.is_empty());
         match (&*self.raw_config.acl_config_path, home, &self.config_path) {
@@ -602,10 +639,10 @@ impl BrokerSettings {
         }
     }
 
-    /// Reads the settings of TLS. Also returns warnings for the user.
+    /// Reads the TLS settings. Also returns warnings for the user.
     pub fn tls_settings(&self) -> Result<(tls::TlsSettings, Vec<String>), tls::TlsSetupError> {
-        let file = &self.raw_config.tls_config_file;
-        let file = (!file.is_empty()).then(|| Path::new(file));
+        let path = &self.raw_config.tls_config_file;
+        let file = (!path.is_empty()).then(|| Path::new(path));
         let mut options = self.tls_options.clone();
         if self.raw_config.use_tls {
             options.push(("tls.enable".to_owned(), "true".to_owned()));
@@ -635,9 +672,11 @@ impl BrokerSettings {
                 config.broker_ip2 = self.host(&self.raw_config).to_string();
             }
         }
+
         if config.ha_listen_port == 0 && self.raw_config.listen_port > 0 {
             config.ha_listen_port = self.raw_config.listen_port.saturating_add(1);
         }
+
         config.store_path_root_dir = self.store_root.to_string_lossy().into_owned();
         if config.store_path_commit_log.is_empty() {
             let path = self.store_root.join("commitlog");
@@ -651,7 +690,7 @@ impl BrokerSettings {
             .unwrap_or(AdvertisedHost::Ip(self.advertised_ip))
     }
 
-    /// The address for clients and name servers, by the current configuration.
+    /// The address that clients and name servers use for this broker, according to `config`.
     pub fn address_for_clients(&self, config: &BrokerConfig, port: u16) -> String {
         self.host(config).with_port(port)
     }
@@ -659,16 +698,15 @@ impl BrokerSettings {
     /// The address for the other brokers of the group. It does not follow a change of `brokerIP1`,
     /// which is often an address that only clients reach.
     pub fn address_for_brokers(&self, config: &BrokerConfig, port: u16) -> String {
-        let written = AdvertisedHost::reachable(&config.broker_ip2);
-        written
+        AdvertisedHost::reachable(&config.broker_ip2)
             .unwrap_or_else(|| self.host(&self.raw_config))
             .with_port(port)
     }
 
-    /// Resolves the name in brokerIP1 or in `advertisedHost`. It tries again for a while, because
-    /// the name of a new Service may not exist yet.
+    /// Resolves the host name in `brokerIP1` or `advertisedHost`. Retries for a while, because the
+    /// DNS name of a new Kubernetes Service may not exist yet.
     pub async fn resolve_advertised(&mut self) -> Result<(), ConfigError> {
-        let (name, patience) = match &self.host_for_clients {
+        let (name, timeout) = match &self.host_for_clients {
             Some(AdvertisedHost::Ip(_)) => return Ok(()),
             Some(AdvertisedHost::Name(name)) => (name.clone(), BROKER_IP1_TIMEOUT),
             None if self.raw_config.advertised_host.is_empty() => return Ok(()),
@@ -677,23 +715,28 @@ impl BrokerSettings {
                 ADVERTISED_HOST_TIMEOUT,
             ),
         };
+
         let resolver = HostResolver::from_env();
         let address = format!("{name}:{}", self.raw_config.listen_port);
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             match resolver.lookup(&address).await {
-                Ok(found) if !found.is_empty() => {
-                    // A name may have IPv4 and IPv6 addresses. Clients can reach only the kind on
-                    // which the broker listens.
-                    let same_kind = |a: &&SocketAddr| a.is_ipv4() == self.bind_address.is_ipv4();
-                    let chosen = found.iter().find(same_kind).unwrap_or(&found[0]);
-                    self.advertised_ip = chosen.ip();
+                Ok(addresses) if !addresses.is_empty() => {
+                    // A name may have both IPv4 and IPv6 addresses. Clients can connect only with
+                    // the address family on which the broker listens.
+                    let is_same_family =
+                        |a: &&SocketAddr| a.is_ipv4() == self.bind_address.is_ipv4();
+                    let preferred_address = addresses
+                        .iter()
+                        .find(is_same_family)
+                        .unwrap_or(&addresses[0]);
+                    self.advertised_ip = preferred_address.ip();
                     return Ok(());
                 }
                 Err(error) if Instant::now() >= deadline => {
                     if self.host_for_clients.is_some() {
-                        // Clients may still be able to resolve the name, and they only get the
-                        // name.
+                        // This is not fatal: clients are given the name, and may be able to resolve
+                        // it.
                         tracing::warn!(
                             "brokerIP1={name} cannot be resolved here ({error}): message ids carry {} instead",
                             self.advertised_ip
@@ -719,8 +762,8 @@ impl BrokerSettings {
     }
 }
 
-/// The local address that is used for packets to other machines; IPv4 if there is one. Nothing is
-/// sent. Without a route this is the loopback address.
+/// The source address of packets to other machines, preferring IPv4. No packet is sent. Without a
+/// route, this is the loopback address.
 fn local_address() -> IpAddr {
     // These addresses are reserved for documentation. Connecting a datagram socket only looks up
     // the route.
@@ -734,9 +777,10 @@ fn local_address() -> IpAddr {
             Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
         ),
     ];
-    let probe = |(any, far): (IpAddr, IpAddr)| -> std::io::Result<IpAddr> {
-        let socket = UdpSocket::bind((any, 0))?;
-        socket.connect((far, 9))?;
+
+    let probe = |(unspecified, remote): (IpAddr, IpAddr)| -> std::io::Result<IpAddr> {
+        let socket = UdpSocket::bind((unspecified, 0))?;
+        socket.connect((remote, 9))?;
         Ok(socket.local_addr()?.ip())
     };
     routes
@@ -878,7 +922,7 @@ mod tests {
             warnings,
             [
                 "broker.conf:2: transRocksDBEnable: this key of Apache's broker has no effect here",
-                "broker.conf:1: keys of Apache's broker that have their defaults and no effect here: 3, beginning with appendAckAsync",
+                "broker.conf:1: keys of Apache's broker that are set to their defaults have no effect here (3 in total, beginning with appendAckAsync)",
             ]
         );
     }
@@ -895,7 +939,7 @@ mod tests {
         );
         assert_eq!(
             refusal("tailRingBytes=32M\n"),
-            "broker.conf:1: tailRingBytes=32M: expected a whole number of 64 bits"
+            "broker.conf:1: tailRingBytes=32M: expected a whole number of bytes from 1048576 to 17179869184, such as 33554432"
         );
     }
 
@@ -914,7 +958,7 @@ mod tests {
             assert_eq!(
                 warnings,
                 [format!(
-                    "broker.conf:1: mappedFileSizeCommitLog={value}: expected a whole number of 64 bits; 1073741824 is used, as in Apache RocketMQ"
+                    "broker.conf:1: mappedFileSizeCommitLog={value}: expected a whole number of bytes from 65536 to 2147483647, such as 1073741824; 1073741824 is used, as in Apache RocketMQ"
                 )]
             );
         }
@@ -941,7 +985,8 @@ mod tests {
     #[test]
     fn comments_behind_values_keep_nobody_from_starting() {
         for (text, line) in [
-            // Here Apache's broker creates no topics, whatever the file seems to say.
+            // With this line Apache's broker does not create topics, although the file seems to
+            // enable that.
             ("autoCreateTopicEnable=true # for tests\n", "false"),
             ("autoCreateTopicEnable=yes\n", "false"),
             ("flushDiskType=ASYNC_FLUSH # fast\n", "ASYNC_FLUSH"),
@@ -1173,7 +1218,7 @@ mod tests {
                 .flatten()
             {
                 let text = value.to_string();
-                // Some of these do not fit the type. Then they cannot be set at all.
+                // Some of these values overflow the key's type, so they cannot be set at all.
                 if let Some(config) = key.parse(&text)
                     && !CLAMPED_KEYS.contains(&key.name)
                     && key.name != "brokerId"

@@ -49,7 +49,7 @@ struct StatsSamplingConfig {
     sample_count: usize,
 }
 
-/// A sum and the number of additions to it.
+/// A running sum and the number of additions to it, with samples from which rates are computed.
 #[derive(Debug, Default)]
 pub struct StatsItem {
     value: AtomicU64,
@@ -91,6 +91,7 @@ impl StatsItem {
             value: self.value.load(Relaxed),
             times: self.times.load(Relaxed),
         };
+
         let mut history = self.history.lock();
         if history.began_at_ms == 0 {
             history.began_at_ms = now_ms;
@@ -99,22 +100,26 @@ impl StatsItem {
             history.last_value = now.value;
             history.changed_at_ms = now_ms;
         }
+
         let StatsHistory {
-            minute_samples: minute,
-            hour_samples: hour,
-            day_samples: day,
+            minute_samples,
+            hour_samples,
+            day_samples,
             began_at_ms,
             changed_at_ms,
             ..
         } = &mut *history;
-        MINUTE.push(minute, now);
-        // The first sample of a longer window is taken when its first step is over. Before that,
-        // tools use the shorter window; a first sample of a few seconds would hide what came later.
-        for (list, window) in [(hour, HOUR), (day, DAY)] {
+        MINUTE.push(minute_samples, now);
+
+        // A longer window gets its first sample only after a full sample interval. Until then,
+        // tools fall back to the shorter window. A first sample that covered only a few seconds
+        // would hide the later traffic.
+        for (samples, window) in [(hour_samples, HOUR), (day_samples, DAY)] {
             if now_ms - *began_at_ms >= window.sample_interval_ms {
-                window.push(list, now);
+                window.push(samples, now);
             }
         }
+
         now_ms - *changed_at_ms < UNUSED_AFTER_MS
     }
 
@@ -123,10 +128,11 @@ impl StatsItem {
         window: impl FnOnce(&StatsHistory) -> &VecDeque<StatsSample>,
     ) -> BrokerStatsItem {
         let history = self.history.lock();
-        let list = window(&history);
-        let (Some(first), Some(last)) = (list.front(), list.back()) else {
+        let samples = window(&history);
+        let (Some(first), Some(last)) = (samples.front(), samples.back()) else {
             return BrokerStatsItem::default();
         };
+
         let sum = last.value.wrapping_sub(first.value);
         let times = last.times.wrapping_sub(first.times);
         let elapsed_ms = last.at_ms - first.at_ms;
@@ -160,8 +166,9 @@ impl StatsItem {
 }
 
 impl StatsSamplingConfig {
-    /// Adds a sample when a step has passed. A new list begins with a zero one step earlier, as in
-    /// upstream, so that the first samples count.
+    /// Adds a sample if a sample interval has passed since the last one. As in upstream, an empty
+    /// list first gets a zero sample one interval earlier, so that the earliest values are included
+    /// in the rate.
     fn push(&self, list: &mut VecDeque<StatsSample>, now: StatsSample) {
         match list.back() {
             Some(last) if now.at_ms - last.at_ms < self.sample_interval_ms => return,
@@ -179,14 +186,14 @@ impl StatsSamplingConfig {
     }
 }
 
-/// Handle of a topic's counters.
+/// A handle to the counters of messages that are sent to a topic.
 #[derive(Debug, Default, Clone)]
 pub struct TopicStats {
     put_nums: Arc<StatsItem>,
     put_size: Arc<StatsItem>,
 }
 
-/// Handle of the counters of a group on a topic.
+/// A handle to the counters of messages that a group consumes from a topic.
 #[derive(Debug, Default, Clone)]
 pub struct ConsumerGroupGetStats {
     get_nums: Arc<StatsItem>,
@@ -204,7 +211,7 @@ pub struct BrokerStatsManager {
     totals_snapshots: Mutex<VecDeque<MessageTotalsSnapshot>>,
     midnight_totals: Mutex<MidnightMessageTotals>,
     items_sampled_at_ms: AtomicI64,
-    /// [`Self::idle_ms`] counts from here at the earliest.
+    /// The earliest time from which [`Self::idle_ms`] is measured.
     idle_since_ms: AtomicI64,
 }
 
@@ -250,7 +257,7 @@ impl std::fmt::Display for TpsRates {
 }
 
 impl BrokerStatsManager {
-    /// `cluster` is the key of the broker-wide items, as in upstream.
+    /// Creates empty statistics. `cluster` is the key of the broker-wide items, as in upstream.
     pub fn new(cluster: &str) -> Self {
         let manager = Self {
             items: RwLock::default(),
@@ -262,6 +269,7 @@ impl BrokerStatsManager {
             items_sampled_at_ms: AtomicI64::new(0),
             idle_since_ms: AtomicI64::new(0),
         };
+
         {
             let mut items = manager.items.write();
             items
@@ -273,11 +281,12 @@ impl BrokerStatsManager {
                 .or_default()
                 .insert(cluster.into(), Arc::clone(&manager.broker_get));
         }
+
         manager
     }
 
-    /// The handle for a topic's counters. Look it up once and keep it. From now on 315 shows the
-    /// counters.
+    /// Returns the handle to a topic's counters, which VIEW_BROKER_STATS_DATA (315) shows from now
+    /// on. Look it up once and keep it.
     pub fn topic(&self, topic: &str) -> TopicStats {
         TopicStats {
             put_nums: self.item(TOPIC_PUT_NUMS, topic),
@@ -285,7 +294,7 @@ impl BrokerStatsManager {
         }
     }
 
-    /// The handle for the counters of a group on a topic. Keep it, too.
+    /// Returns the handle to the counters of a group on a topic. Look it up once and keep it.
     pub fn group(&self, topic: &str, group: &str) -> ConsumerGroupGetStats {
         let key = format!("{topic}@{group}");
         ConsumerGroupGetStats {
@@ -317,30 +326,31 @@ impl BrokerStatsManager {
         self.totals.get_miss.fetch_add(1, Relaxed);
     }
 
-    /// Counts the time of a read from the store.
+    /// Records the duration of a read from the store. Only the maximum is kept.
     pub fn get_time(&self, millis: u64) {
         self.totals.get_time_max_ms.fetch_max(millis, Relaxed);
     }
 
-    /// Counts a message that a consumer sent back (36).
+    /// Counts a message that a consumer sent back with CONSUMER_SEND_MSG_BACK (36).
     pub fn sent_back(&self, topic: &str, group: &str) {
         self.item(SNDBCK_PUT_NUMS, &format!("{topic}@{group}"))
             .add(1, 1);
     }
 
-    /// Rate of a group on a topic over the last minute (208).
+    /// The consumption rate of a group on a topic over the last minute, for GET_CONSUME_STATS
+    /// (208).
     pub fn group_tps(&self, topic: &str, group: &str) -> f64 {
         self.existing(GROUP_GET_NUMS, &format!("{topic}@{group}"))
             .map_or(0.0, |item| item.tps())
     }
 
-    /// Rate of a topic over the last minute (202).
+    /// The send rate of a topic over the last minute, for GET_TOPIC_STATS_INFO (202).
     pub fn topic_tps(&self, topic: &str) -> f64 {
         self.existing(TOPIC_PUT_NUMS, topic)
             .map_or(0.0, |item| item.tps())
     }
 
-    /// The response to 315; `None` if there is no such item.
+    /// The response to VIEW_BROKER_STATS_DATA (315); `None` if there is no such item.
     pub fn data(&self, name: &str, key: &str) -> Option<BrokerStatsData> {
         self.existing(name, key).map(|item| item.data())
     }
@@ -367,11 +377,12 @@ impl BrokerStatsManager {
                 keys.remove(topic);
             }
         }
+
         for name in [GROUP_GET_NUMS, GROUP_GET_SIZE, SNDBCK_PUT_NUMS] {
             if let Some(keys) = items.get_mut(name) {
                 keys.retain(|key, _| {
                     key.split_once('@')
-                        .is_none_or(|(of_topic, _)| of_topic != topic)
+                        .is_none_or(|(item_topic, _)| item_topic != topic)
                 });
             }
         }
@@ -383,23 +394,25 @@ impl BrokerStatsManager {
             if let Some(keys) = items.get_mut(name) {
                 keys.retain(|key, _| {
                     key.split_once('@')
-                        .is_none_or(|(_, of_group)| of_group != group)
+                        .is_none_or(|(_, item_group)| item_group != group)
                 });
             }
         }
     }
 
-    /// Call this once a second with the time of the monotonic clock. `day` is the number of the
-    /// current day in local time.
+    /// Samples the counters and deletes unused items. Call this once a second with the time of the
+    /// monotonic clock. `day` is the number of the current day in local time.
     pub fn tick(&self, now: Duration, day: i64) {
         let now_ms = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
         self.sample_totals(now_ms);
         self.watch_midnight(day);
+
         if now_ms - self.items_sampled_at_ms.load(Relaxed) < MINUTE.sample_interval_ms {
             return;
         }
         self.items_sampled_at_ms.store(now_ms, Relaxed);
-        let all: Vec<(&'static str, Box<str>, Arc<StatsItem>)> = {
+
+        let item_handles: Vec<(&'static str, Box<str>, Arc<StatsItem>)> = {
             let items = self.items.read();
             items
                 .iter()
@@ -409,11 +422,13 @@ impl BrokerStatsManager {
                 })
                 .collect()
         };
-        for (name, key, item) in all {
-            let used = item.sample(now_ms);
-            // If somebody still has a handle, it would count into an item that is no longer
-            // visible. So only items without handles are deleted.
-            if !used && Arc::strong_count(&item) == 2 {
+
+        for (name, key, item) in item_handles {
+            let is_used = item.sample(now_ms);
+            // Updates through a remaining handle would go to an item that is no longer visible, so
+            // only items without handles are deleted. The two references are the table's and this
+            // loop's.
+            if !is_used && Arc::strong_count(&item) == 2 {
                 self.items
                     .write()
                     .get_mut(name)
@@ -439,12 +454,13 @@ impl BrokerStatsManager {
 
     fn watch_midnight(&self, day: i64) {
         let mut midnight_totals = self.midnight_totals.lock();
-        // If the clock is set back over midnight, this is not a new day, and neither is the same
-        // midnight when it comes again.
-        let again = day < midnight_totals.day && midnight_totals.day - day <= 1;
-        if again {
+        // A clock that is set back across midnight does not start a new day, and neither does
+        // passing the same midnight a second time.
+        let is_clock_set_back = day < midnight_totals.day && midnight_totals.day - day <= 1;
+        if is_clock_set_back {
             return;
         }
+
         if midnight_totals.day != 0 && midnight_totals.day < day {
             midnight_totals.put_total_yesterday_morning = midnight_totals.put_total_today_morning;
             midnight_totals.get_total_yesterday_morning = midnight_totals.get_total_today_morning;
@@ -454,11 +470,12 @@ impl BrokerStatsManager {
         midnight_totals.day = day;
     }
 
-    fn tps(&self, of: impl Fn(&MessageTotalsSnapshot) -> u64) -> TpsRates {
+    fn tps(&self, counter: impl Fn(&MessageTotalsSnapshot) -> u64) -> TpsRates {
         let samples = self.totals_snapshots.lock();
         let Some(last) = samples.back() else {
             return TpsRates::default();
         };
+
         TpsRates([10, 60, 600].map(|seconds| {
             let first = samples
                 .iter()
@@ -468,7 +485,7 @@ impl BrokerStatsManager {
                 .unwrap_or(last);
             let elapsed_ms = last.at_ms - first.at_ms;
             if elapsed_ms > 0 {
-                (of(last) - of(first)) as f64 * 1000.0 / elapsed_ms as f64
+                (counter(last) - counter(first)) as f64 * 1000.0 / elapsed_ms as f64
             } else {
                 0.0
             }
@@ -495,7 +512,8 @@ impl BrokerStatsManager {
         self.tps(|sample| sample.get_transferred)
     }
 
-    /// For how long no message was stored, as far as there are samples.
+    /// For how long no message has been stored. The result is limited to the period that the
+    /// samples cover.
     pub fn idle_ms(&self) -> i64 {
         let samples = self.totals_snapshots.lock();
         let Some(last) = samples
@@ -504,17 +522,21 @@ impl BrokerStatsManager {
         else {
             return 0;
         };
-        let same = samples
+
+        let oldest_idle_sample = samples
             .iter()
             .rev()
-            .take_while(|s| s.put_times == last.put_times);
-        let first = same.last().map_or(last.at_ms, |first| first.at_ms);
-        let from = first.max(self.idle_since_ms.load(Relaxed));
-        (last.at_ms - from).max(0)
+            .take_while(|sample| sample.put_times == last.put_times)
+            .last()
+            .unwrap_or(last);
+        let idle_since_ms = oldest_idle_sample
+            .at_ms
+            .max(self.idle_since_ms.load(Relaxed));
+        (last.at_ms - idle_since_ms).max(0)
     }
 
-    /// Lets [`Self::idle_ms`] begin again, because clients have not heard yet that they should send
-    /// elsewhere.
+    /// Restarts [`Self::idle_ms`] at zero, because clients have not yet learned that they should
+    /// send to another broker.
     pub fn reset_idle_time(&self) {
         let now_ms = self
             .totals_snapshots

@@ -6,31 +6,34 @@ use std::str::FromStr;
 use super::queue::PopBatchId;
 use super::{PopSourceTopicKind, PopTopicKindAndQueueId};
 
-/// The number that upstream gives to the revive queue of ordered groups.
+/// The revive queue id that upstream puts into the receipt handles of ordered consumption.
 pub const ORDERED: i32 = 999;
 
 /// What a consumer sends back with each popped message (upstream `ExtraInfoUtil`). The fields are
 /// separated by blanks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceiptHandle {
-    /// The batch.
+    /// The batch in which the message was popped.
     pub batch: PopBatchId,
-    /// How long nobody else gets the messages of the batch, from the time at which it was popped.
+    /// How long the messages of the batch are invisible to other consumers, from the time of the
+    /// pop.
     pub invisible_ms: i64,
-    /// Only its value for ordered groups has a meaning.
+    /// Upstream's revive queue. Only the value [`ORDERED`] has a meaning here.
     pub revive_queue_id: i32,
-    /// The queue.
+    /// The queue that holds the message.
     pub queue: PopTopicKindAndQueueId,
     /// The broker group that has the message. The name contains no blank.
     pub broker_name: Box<str>,
     /// The message's offset in the queue.
     pub queue_offset: i64,
-    /// The lite topic that has this queue. Only gRPC clients get it, as a last field behind a `$`.
+    /// The lite topic to which the queue belongs. Only gRPC clients get it, as a last field with
+    /// the prefix `$`.
     pub lite_topic: Option<Box<str>>,
 }
 
 impl ReceiptHandle {
-    /// The text that the handles of a batch share. Each is this and its offset.
+    /// The prefix that all handles of a batch share. A message's handle is this prefix followed by
+    /// its queue offset.
     pub fn batch_prefix(&self) -> String {
         let mut text = self.to_string();
         text.truncate(text.rfind(' ').map_or(0, |blank| blank + 1));
@@ -53,18 +56,21 @@ impl fmt::Display for ReceiptHandle {
             queue_offset: offset,
             lite_topic,
         } = self;
+
         let source = *topic_kind as u8;
         write!(
             f,
             "{start_offset} {pop_time} {invisible_ms} {revive_queue_id} {source} {broker_name} {id} {offset}"
         )?;
-        lite_topic
-            .as_ref()
-            .map_or(Ok(()), |name| write!(f, " ${name}"))
+
+        if let Some(name) = lite_topic {
+            write!(f, " ${name}")?;
+        }
+        Ok(())
     }
 }
 
-/// The text is no handle.
+/// The error for a text that is not a valid receipt handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidReceiptHandle;
 
@@ -78,6 +84,7 @@ impl FromStr for ReceiptHandle {
             let part = parts.next().ok_or(InvalidReceiptHandle)?;
             part.parse().map_err(|_| InvalidReceiptHandle)
         }
+
         let parts = &mut text.split(' ');
         let batch = PopBatchId {
             start_offset: next(parts)?,
@@ -93,6 +100,7 @@ impl FromStr for ReceiptHandle {
         };
         let broker_name = parts.next().ok_or(InvalidReceiptHandle)?.into();
         let id = next(parts)?;
+
         Ok(Self {
             batch,
             invisible_ms,

@@ -1,12 +1,13 @@
 //! Messages that consumers have popped (5.x). A popped message is *on lease*: no other consumer
-//! gets it until it is acknowledged or its time is over. Then it goes to the group's retry topic.
+//! gets it until it is acknowledged or its invisible time expires. An expired message goes to the
+//! group's retry topic.
 //!
-//! Every change is stored in a topic of its own before it is answered ([`record`]), so leases are
-//! replicated like messages. When a broker becomes master, it restores them from that topic.
+//! Every change is stored in a dedicated topic ([`record`]) before the broker responds, so leases
+//! are replicated like messages. When a broker becomes master, it restores them from that topic.
 //! [`queue`] decides what happens to a lease.
 //!
-//! The committed offset of a group is the first message that is not acknowledged. So a consumer
-//! that continues with pulls, or on a broker of Apache, misses no message.
+//! The committed offset of a group is that of its first unacknowledged message. So a consumer that
+//! switches to pulls, or to an Apache broker, misses no message.
 
 pub mod handle;
 pub mod queue;
@@ -37,7 +38,7 @@ pub enum PopSourceTopicKind {
     Topic = 0,
     /// In the group's retry topic for pops of this topic.
     Retry = 1,
-    /// The same with the name that `enableRetryTopicV2` gives it.
+    /// In the group's retry topic for pops, under the name that `enableRetryTopicV2` gives it.
     RetryV2 = 2,
 }
 
@@ -53,8 +54,8 @@ impl PopSourceTopicKind {
         }
     }
 
-    /// The name that clients derive from a receipt handle. It differs from [`Self::topic`] only for
-    /// a light queue whose name no topic could have.
+    /// The topic name that clients derive from a receipt handle. It differs from [`Self::topic`]
+    /// only for a light queue whose name is not a valid topic name.
     pub fn topic_for_client(self, group: &str, topic: &str) -> String {
         let separator = match self {
             Self::Topic => return topic.to_owned(),
@@ -64,7 +65,8 @@ impl PopSourceTopicKind {
         format!("{RETRY_GROUP_TOPIC_PREFIX}{group}{separator}{topic}")
     }
 
-    /// The original topic of messages that are stored in this one.
+    /// The inverse of [`Self::topic_for_client`]: the popped topic whose messages are kept in the
+    /// topic `stored`. Returns `None` if `stored` is not a topic of this kind and group.
     pub fn original<'a>(self, group: &str, stored: &'a str) -> Option<&'a str> {
         let separator = match self {
             Self::Topic => return Some(stored),
@@ -76,7 +78,7 @@ impl PopSourceTopicKind {
     }
 }
 
-/// Replaces each byte that the name of a topic cannot have by `|` and two hexadecimal digits.
+/// Replaces each byte that is not allowed in a topic name by `|` and two hexadecimal digits.
 fn escape_light_queue(name: &str) -> String {
     let mut escaped = String::with_capacity(name.len());
     for byte in name.bytes() {
@@ -93,9 +95,9 @@ fn escape_light_queue(name: &str) -> String {
 /// A queue from which a group pops messages of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PopTopicKindAndQueueId {
-    /// Which topic it belongs to.
+    /// Whether the queue belongs to the topic itself or to a retry topic.
     pub topic_kind: PopSourceTopicKind,
-    /// Its id there.
+    /// The queue id within that topic.
     pub id: i32,
 }
 
@@ -107,7 +109,7 @@ impl PopTopicKindAndQueueId {
     };
 }
 
-/// What one group has popped from one topic, or from the queue of one lite topic.
+/// The leases of one group on one topic, or on the queue of one lite topic.
 #[derive(Debug)]
 pub struct GroupTopicPopLeases {
     /// The consumer group.
@@ -122,13 +124,13 @@ pub struct GroupTopicPopLeases {
 pub struct GroupTopicPopLeasesInner {
     /// The leases by queue. A queue that nobody has popped from is missing.
     pub queues: BTreeMap<PopTopicKindAndQueueId, QueuePopLeases>,
-    /// Queues that a thread reads from disk at the moment, without the lock.
+    /// Queues that a thread is currently reading from disk, without holding the lock.
     pub queues_being_read: HashSet<PopTopicKindAndQueueId>,
-    /// A consumer found only queues that were being read. It must be woken.
+    /// Whether a consumer must be woken, because it found only queues that were being read.
     pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
     pub last_pop_at: Option<Duration>,
-    /// Set when this book is no longer used.
+    /// Set when this entry has been removed from the [`PopLeaseTable`].
     is_closed: bool,
 }
 
@@ -140,8 +142,8 @@ impl GroupTopicPopLeasesInner {
 }
 
 impl GroupTopicPopLeases {
-    /// Locks the book. Returns `None` if it is no longer used, because the leases must be read
-    /// again from the log.
+    /// Locks the leases. Returns `None` if this entry has been removed from the [`PopLeaseTable`],
+    /// for example because the leases must be reloaded from the log.
     pub fn lock(&self) -> Option<MutexGuard<'_, GroupTopicPopLeasesInner>> {
         Some(self.lease_queues.lock()).filter(|lease_queues| !lease_queues.is_closed)
     }
@@ -154,9 +156,9 @@ pub struct AutoRenewedPopBatch {
     pub group: Box<str>,
     /// The topic.
     pub topic: Box<str>,
-    /// The queue.
+    /// The queue that holds the batch.
     pub queue: PopTopicKindAndQueueId,
-    /// The batch.
+    /// The id of the batch within its queue.
     pub batch: PopBatchId,
     /// The lease lasts at least until this time, in ms since 1970.
     pub invisible_until_ms: i64,
@@ -208,20 +210,21 @@ impl PopLeaseTableLoader {
     }
 }
 
-/// Sorted, so that the same requests always lead to the same log.
+/// The leases by group, then by topic. The maps are sorted, so that the same requests always
+/// produce the same log.
 type PopLeasesByConsumerGroup = BTreeMap<Box<str>, BTreeMap<Box<str>, Arc<GroupTopicPopLeases>>>;
 
 /// All leases of this broker.
 #[derive(Debug)]
 pub struct PopLeaseTable {
-    /// By group, then by topic.
+    /// The leases by group, then by topic.
     table: RwLock<PopLeasesByConsumerGroup>,
     /// Whether the leases were read from the log.
     is_loaded: watch::Sender<bool>,
-    /// Incremented each time the table is cleared. Leases that were read for an earlier value are
-    /// ignored.
+    /// Incremented each time the table is cleared or queues are removed. Leases that were loaded
+    /// for an earlier generation are discarded.
     generation: Mutex<u64>,
-    /// Batches that were read from the log, until their holders are back.
+    /// Automatically renewed batches that were loaded from the log, until their holders reconnect.
     batches_awaiting_reconnect: Mutex<AutoRenewedPopBatchesByConsumer>,
     /// Whether there are too many leases.
     is_full: AtomicBool,
@@ -246,47 +249,48 @@ impl Default for PopLeaseTable {
     }
 }
 
-/// When the service that revives messages has its next step.
+/// The time of the next step of the revive service, which moves expired messages to retry topics.
 #[derive(Debug, Default)]
 struct PopReviveWakeupTimer {
-    /// In ms since 1970.
+    /// When the next lease expires, in ms since 1970.
     due_ms: i64,
-    /// False while the service looks for leases that have ended.
+    /// False while the service is scanning for expired leases.
     is_armed: bool,
 }
 
 impl PopLeaseTable {
-    /// What this group has popped from this topic.
+    /// Returns the leases of this group on this topic, and creates the entry if it is missing.
     pub fn open(&self, group: &str, topic: &str) -> Arc<GroupTopicPopLeases> {
-        if let Some(known) = self.find(group, topic) {
-            return known;
+        if let Some(topic_leases) = self.find(group, topic) {
+            return topic_leases;
         }
+
         let mut table = self.table.write();
         let topics = table.entry(group.into()).or_default();
-        let new = || {
+        let new_entry = || {
             Arc::new(GroupTopicPopLeases {
                 group: group.into(),
                 topic: topic.into(),
                 lease_queues: Mutex::default(),
             })
         };
-        Arc::clone(topics.entry(topic.into()).or_insert_with(new))
+        Arc::clone(topics.entry(topic.into()).or_insert_with(new_entry))
     }
 
-    /// The same if the group has popped from the topic.
+    /// Returns the leases of this group on this topic; `None` if there is no such entry.
     pub fn find(&self, group: &str, topic: &str) -> Option<Arc<GroupTopicPopLeases>> {
         let table = self.table.read();
         table.get(group)?.get(topic).cloned()
     }
 
-    /// All groups and topics.
+    /// The leases of all groups on all topics.
     pub fn all(&self) -> Vec<Arc<GroupTopicPopLeases>> {
         let table = self.table.read();
         table.values().flat_map(BTreeMap::values).cloned().collect()
     }
 
-    /// Removes the leases of a group on a topic if `is_done` allows it. The committed offsets then
-    /// say everything.
+    /// Removes the leases of a group on a topic if `is_done` returns true. From then on, the
+    /// committed offsets alone describe the group's progress.
     pub fn remove_if(
         &self,
         topic_leases: &GroupTopicPopLeases,
@@ -305,7 +309,8 @@ impl PopLeaseTable {
         }
     }
 
-    /// [`Self::remove_if`] no message is on lease.
+    /// Removes the leases of a group on a topic if they are
+    /// [idle](GroupTopicPopLeasesInner::is_idle).
     pub fn remove_if_idle(&self, topic_leases: &GroupTopicPopLeases) {
         if topic_leases
             .lock()
@@ -320,8 +325,9 @@ impl PopLeaseTable {
         &self,
         mut is_deleted: impl FnMut(&str, &str, PopTopicKindAndQueueId) -> bool,
     ) {
-        // Leases that are being read may include these queues, so they are read again.
+        // A load that is in progress may include these queues, so it has to start again.
         *self.generation.lock() += 1;
+
         for topic_leases in self.all() {
             let GroupTopicPopLeases {
                 group,
@@ -343,11 +349,15 @@ impl PopLeaseTable {
     /// Waits until the leases are read from the log.
     pub async fn wait_loaded(&self) {
         // The sender cannot be dropped during this call.
-        let _ = self.is_loaded.subscribe().wait_for(|known| *known).await;
+        let _ = self
+            .is_loaded
+            .subscribe()
+            .wait_for(|is_loaded| *is_loaded)
+            .await;
     }
 
-    /// Clears the table, because the log may change without it. Returns the value that
-    /// [`Self::replace`] needs.
+    /// Clears the table, because the log may now change without the table being updated. Returns
+    /// the generation to pass to [`Self::replace`].
     pub fn invalidate(&self) -> u64 {
         let mut generation = self.generation.lock();
         *generation += 1;
@@ -361,23 +371,24 @@ impl PopLeaseTable {
         *generation
     }
 
-    /// Sets leases that were read from the log. Returns false if the table was cleared since
-    /// `generation`.
+    /// Installs leases that were loaded from the log. Returns false if the table was invalidated
+    /// since `generation`.
     ///
-    /// Nobody could renew leases while there was no master. So those with a holder last at least
-    /// until `held_until`, and wait for [`Self::claim`].
+    /// Nobody could renew leases while there was no master. So leases that have a holder last at
+    /// least until `held_until`, and wait for [`Self::claim`].
     pub fn replace(
         &self,
-        mut reading: PopLeaseTableLoader,
+        mut loader: PopLeaseTableLoader,
         generation: u64,
         held_until: i64,
     ) -> bool {
-        let current = self.generation.lock();
-        if *current != generation {
+        let current_generation = self.generation.lock();
+        if *current_generation != generation {
             return false;
         }
+
         let mut unclaimed = AutoRenewedPopBatchesByConsumer::new();
-        for (group, topic, queue, leases) in reading.queues() {
+        for (group, topic, queue, leases) in loader.queues() {
             for (holder, batch) in leases.prolong_held(held_until) {
                 unclaimed
                     .entry(holder)
@@ -391,8 +402,9 @@ impl PopLeaseTable {
                     });
             }
         }
+
         let mut table = PopLeasesByConsumerGroup::new();
-        for ((group, topic), queues) in reading.0 {
+        for ((group, topic), queues) in loader.0 {
             let topic_leases = GroupTopicPopLeases {
                 group: group.clone(),
                 topic: topic.clone(),
@@ -404,11 +416,13 @@ impl PopLeaseTable {
             let topics = table.entry(group).or_default();
             topics.insert(topic, Arc::new(topic_leases));
         }
-        // A pop that came before may have made an entry.
-        let before = std::mem::replace(&mut *self.table.write(), table);
-        for topic_leases in before.values().flat_map(BTreeMap::values) {
+
+        // A pop that arrived during the load may have created an entry in the old table.
+        let old_table = std::mem::replace(&mut *self.table.write(), table);
+        for topic_leases in old_table.values().flat_map(BTreeMap::values) {
             topic_leases.lease_queues.lock().is_closed = true;
         }
+
         *self.batches_awaiting_reconnect.lock() = unclaimed;
         self.is_loaded.send_replace(true);
         true
@@ -423,7 +437,7 @@ impl PopLeaseTable {
             .unwrap_or_default()
     }
 
-    /// Forgets the holders that have not come back in time.
+    /// Forgets the holders that have not reconnected before their leases expired.
     pub fn forget_unclaimed(&self, now: i64) {
         let is_waiting = |batches: &[AutoRenewedPopBatch]| {
             batches.first().is_some_and(|b| b.invisible_until_ms > now)
@@ -435,8 +449,9 @@ impl PopLeaseTable {
 
     /// A random number that decides where a pop begins (SplitMix64, with a fixed seed).
     ///
-    /// A counter would get in step with consumers that ask for their topics or queues in turn, or
-    /// with pops that need two attempts each, and some queues would never come first.
+    /// A counter could fall into lockstep with consumers that poll their topics or queues
+    /// round-robin, or with pops that need two attempts each. Some queues would then never be read
+    /// first.
     pub fn next_random(&self) -> u64 {
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
         let mut z = self.rng_state.fetch_add(STEP, Ordering::Relaxed);
@@ -455,32 +470,34 @@ impl PopLeaseTable {
         self.is_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Wakes the service that revives messages.
+    /// The signal that wakes the revive service, which moves expired messages to retry topics.
     pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
 
-    /// Tells that service that a lease ends at this time.
+    /// Tells the revive service that a lease expires at `until`, in ms since 1970.
     pub fn schedule_expiry(&self, until: i64) {
-        let mut alarm = self.revive_timer.lock();
-        if until < alarm.due_ms {
-            alarm.due_ms = until;
-            if alarm.is_armed {
+        let mut timer = self.revive_timer.lock();
+        if until < timer.due_ms {
+            timer.due_ms = until;
+            if timer.is_armed {
                 self.signal.wake();
             }
         }
     }
 
-    /// Calls `scan`, which returns when the next lease ends. Returns that time, or an earlier one
-    /// that was scheduled meanwhile.
+    /// Calls `scan`, which returns the time at which the next lease expires. Returns that time, or
+    /// an earlier one that [`Self::schedule_expiry`] has set during the scan.
     pub fn next_expiry(&self, scan: impl FnOnce() -> i64) -> i64 {
         *self.revive_timer.lock() = PopReviveWakeupTimer {
             due_ms: i64::MAX,
             is_armed: false,
         };
-        let next = scan();
-        let mut alarm = self.revive_timer.lock();
-        (alarm.due_ms, alarm.is_armed) = (alarm.due_ms.min(next), true);
-        alarm.due_ms
+        let scanned_expiry = scan();
+
+        let mut timer = self.revive_timer.lock();
+        timer.due_ms = timer.due_ms.min(scanned_expiry);
+        timer.is_armed = true;
+        timer.due_ms
     }
 }

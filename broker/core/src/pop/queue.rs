@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 
-/// Most messages in a batch, as in upstream. Each has one bit in [`LeasedPopBatch::unacked_bits`].
+/// Maximum number of messages in a batch, as in upstream. Each has one bit in
+/// [`LeasedPopBatch::unacked_bits`].
 pub const MAX_BATCH: usize = 32;
-/// Limit of entries in [`QueuePopLeases::unconfirmed_revives`]. Further ones are joined with the
-/// last one.
+/// Maximum number of entries in [`QueuePopLeases::unconfirmed_revives`]. Further entries are merged
+/// into the last one.
 const MAX_MOVED: usize = 16;
 
 /// Identifies a batch within its queue. The consumer sends both numbers with each acknowledgement.
@@ -29,80 +30,96 @@ pub struct PopAutoRenewConsumerId(pub NonZeroU64);
 /// Messages that were handed out together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeasedPopBatch {
-    /// Nobody else gets the messages before this time, in ms since 1970.
+    /// The messages are invisible to other consumers until this time, in ms since 1970.
     pub invisible_until_ms: i64,
     /// A bit for each message that is not acknowledged.
     pub unacked_bits: u32,
-    /// The distances of the messages from the first one. Empty if they follow each other.
+    /// The distance of each message's offset from the first one. Empty if the offsets are
+    /// consecutive.
     pub offset_diffs: Box<[u32]>,
     /// Set if the queue is consumed in order.
     pub ordered_pop_info: Option<Box<OrderedPopBatchInfo>>,
     /// Set if the broker renews the lease for this consumer.
     pub auto_renew_consumer: Option<PopAutoRenewConsumerId>,
-    /// The consumer has put the messages off, so their next delivery counts as the same attempt.
+    /// Whether the consumer has suspended the messages, so that their next delivery counts as the
+    /// same attempt.
     pub skips_reconsume_increment: bool,
 }
 
-/// What a batch of an ordered queue has in addition.
+/// The additional state of a batch in a queue that is consumed in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OrderedPopBatchInfo {
-    /// Chosen by the consumer. It repeats the id if it did not get the response.
+    /// The id of the pop attempt, chosen by the consumer. A consumer that did not get the response
+    /// retries with the same id.
     pub attempt_id: Box<str>,
     /// How many times each message was handed out before. Empty if never.
     pub reconsume_times: Box<[u16]>,
 }
 
 impl LeasedPopBatch {
-    /// A batch with these messages, whose offsets must ascend. Returns `None` if there are none or
-    /// too many.
+    /// Creates a batch of the messages at these offsets, which must be ascending. Returns `None` if
+    /// there are none or too many.
     pub fn new(
         offsets: &[i64],
         invisible_until_ms: i64,
         order: Option<OrderedPopBatchInfo>,
     ) -> Option<Self> {
-        let first = *offsets.first()?;
-        let distances: Result<Box<[u32]>, _> = offsets
+        let first_offset = *offsets.first()?;
+        let distances: Box<[u32]> = offsets
             .iter()
-            .map(|offset| u32::try_from(offset - first))
-            .collect();
-        let distances = distances.ok()?;
+            .map(|offset| u32::try_from(offset - first_offset).ok())
+            .collect::<Option<_>>()?;
+        let is_consecutive = (0..)
+            .zip(&distances)
+            .all(|(index, distance)| index == *distance);
+
         let unacked_bits = match offsets.len() {
             MAX_BATCH => u32::MAX,
             count if count < MAX_BATCH => (1 << count) - 1,
             _ => return None,
         };
-        let follow = (0..).zip(&distances).all(|(at, distance)| at == *distance);
+
         Some(Self {
             invisible_until_ms,
             unacked_bits,
-            offset_diffs: if follow { Box::default() } else { distances },
+            offset_diffs: if is_consecutive {
+                Box::default()
+            } else {
+                distances
+            },
             ordered_pop_info: order.map(Box::new),
             auto_renew_consumer: None,
             skips_reconsume_increment: false,
         })
     }
 
+    /// The queue offset of the message with this bit, in a batch that begins at `start`.
     fn offset(&self, start: i64, bit: usize) -> i64 {
         let distance = self.offset_diffs.get(bit).copied();
         start + distance.map_or(bit as i64, i64::from)
     }
 
-    /// The messages that are not acknowledged, each with its bit.
+    /// The bit and the queue offset of each unacknowledged message, in a batch that begins at
+    /// `start`.
     pub fn messages(&self, start: i64) -> impl Iterator<Item = (usize, i64)> {
         (0..MAX_BATCH)
             .filter(|bit| self.unacked_bits & 1 << bit != 0)
             .map(move |bit| (bit, self.offset(start, bit)))
     }
 
+    /// The queue offset of the first unacknowledged message.
     fn first(&self, start: i64) -> i64 {
         self.offset(start, self.unacked_bits.trailing_zeros() as usize)
     }
 
+    /// The bit of the message at this queue offset; `None` unless it is an unacknowledged message of
+    /// this batch.
     fn bit(&self, start: i64, offset: i64) -> Option<usize> {
         let mut messages = self.messages(start);
-        messages.find_map(|(bit, at)| (at == offset).then_some(bit))
+        messages.find_map(|(bit, message_offset)| (message_offset == offset).then_some(bit))
     }
 
+    /// How many times the message with this bit has been redelivered. Only ordered batches count that.
     fn repeats(&self, bit: usize) -> u16 {
         let order = self.ordered_pop_info.as_deref();
         order
@@ -115,46 +132,47 @@ impl LeasedPopBatch {
 /// A change of a queue's leases, as it is stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PopLeaseChange {
-    /// Everything before is void: the offset was reset, or a complete list of the leases follows.
+    /// All earlier changes are void: the offset was reset, or a complete list of the leases
+    /// follows.
     Restarted {
         /// The next message to hand out.
         next: i64,
     },
     /// Messages were handed out.
     Leased {
-        /// The batch.
+        /// The id of the batch.
         id: PopBatchId,
-        /// Its messages.
+        /// The messages of the batch and the terms of their lease.
         batch: LeasedPopBatch,
         /// The next message to hand out.
         next: i64,
     },
     /// Messages were acknowledged, or copied to another topic.
     Released {
-        /// Their batch.
+        /// The batch that contains the messages.
         id: PopBatchId,
-        /// Their bits.
+        /// The bits of the messages in [`LeasedPopBatch::unacked_bits`].
         messages: u32,
     },
 }
 
-/// What an ordered queue has for a consumer.
+/// Which messages an ordered queue can deliver to a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderedPopDecision {
-    /// The messages from this offset on.
+    /// New messages, from this offset on.
     Next(i64),
-    /// Messages that were handed out before, with the number of times.
+    /// Messages to redeliver, each as its offset and its number of redeliveries.
     Again(Vec<(i64, u16)>),
     /// Nothing, because another consumer has messages of the queue.
     Taken,
 }
 
-/// Messages whose lease has ended.
+/// Messages whose lease has expired.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ExpiredPopLeases {
-    /// The messages of queues without an order, by batch.
+    /// The offsets of the expired messages that are not consumed in order, by batch.
     pub batches: Vec<(PopBatchId, Vec<i64>)>,
-    /// Messages of an ordered queue are available again.
+    /// Whether a lease on an ordered queue has expired, so that its messages are available again.
     pub unblocks_ordered_queue: bool,
 }
 
@@ -164,11 +182,12 @@ pub struct QueuePopLeases {
     /// The first message that was never handed out.
     next_pop_offset: i64,
     batches: BTreeMap<PopBatchId, LeasedPopBatch>,
-    /// The batches by the end of their leases. Those of ordered queues are removed when the lease
-    /// has ended.
+    /// The batches by the time at which their leases expire. An ordered batch is removed from this
+    /// set once its expiry has been reported.
     batches_by_expiry: BTreeSet<(i64, PopBatchId)>,
-    /// Messages that were copied to another topic while the copies are not safe: end of the copies
-    /// in the log, and the lowest offset.
+    /// Messages that were copied to another topic, as long as the copies are not durable. Each
+    /// entry has the log position at which the copies end, and the lowest queue offset of the
+    /// originals.
     unconfirmed_revives: VecDeque<(u64, i64)>,
 }
 
@@ -191,12 +210,13 @@ impl QueuePopLeases {
         self.batches.len()
     }
 
-    /// Whether copies of messages are not safe yet, see [`Self::moved`].
+    /// Whether messages were copied to another topic and the copies are not durable yet, see
+    /// [`Self::moved`].
     pub fn has_moved(&self) -> bool {
         !self.unconfirmed_revives.is_empty()
     }
 
-    /// Whether no message is on lease, and all copies are safe.
+    /// Whether no message is on lease, and all copies in other topics are durable.
     pub fn is_idle(&self) -> bool {
         self.batches.is_empty() && self.unconfirmed_revives.is_empty()
     }
@@ -209,8 +229,8 @@ impl QueuePopLeases {
             .sum()
     }
 
-    /// All messages before this offset are acknowledged, or safe in another topic. This is the
-    /// offset to commit.
+    /// The offset to commit: all messages before it are acknowledged, or durably copied to another
+    /// topic.
     pub fn committable_offset(&self) -> i64 {
         let mut floor = self.next_pop_offset;
         for (id, batch) in &self.batches {
@@ -232,12 +252,13 @@ impl QueuePopLeases {
             && !batches.any(|(id, batch)| batch.bit(id.start_offset, offset).is_some())
     }
 
-    /// When the next lease ends.
+    /// When the next lease expires, in ms since 1970.
     pub fn next_expiry(&self) -> Option<i64> {
         self.batches_by_expiry.first().map(|(until, _)| *until)
     }
 
-    /// Hands out messages. `next` is the offset behind the last one that was looked at.
+    /// Hands out the messages at `offsets`. `next` is the offset after the last message that was
+    /// scanned.
     pub fn lease(
         &self,
         offsets: &[i64],
@@ -253,6 +274,7 @@ impl QueuePopLeases {
         })
     }
 
+    /// An unused batch id. The pop time is incremented until the id is unique.
     fn free_id(&self, start_offset: i64, pop_time: i64) -> PopBatchId {
         let mut id = PopBatchId {
             start_offset,
@@ -273,8 +295,9 @@ impl QueuePopLeases {
         })
     }
 
-    /// Changes the end of a message's lease. The message gets a batch of its own, so the old id is
-    /// void. Returns `None` if the message is not on lease in this batch.
+    /// Changes when a message's lease expires. The message moves into a batch of its own, so the
+    /// old batch id is no longer valid for it. Returns `None` if the message is not on lease in
+    /// this batch.
     pub fn extend(
         &self,
         id: PopBatchId,
@@ -283,6 +306,7 @@ impl QueuePopLeases {
     ) -> Option<(PopBatchId, [PopLeaseChange; 2])> {
         let batch = self.batches.get(&id)?;
         let bit = batch.bit(id.start_offset, offset)?;
+
         let order = batch
             .ordered_pop_info
             .as_deref()
@@ -290,70 +314,72 @@ impl QueuePopLeases {
                 attempt_id: order.attempt_id.clone(),
                 reconsume_times: Box::new([batch.repeats(bit)]),
             });
+
         let released = PopLeaseChange::Released {
             id,
             messages: 1 << bit,
         };
-        let new = self.free_id(offset, pop_time);
+        let new_id = self.free_id(offset, pop_time);
         let leased = PopLeaseChange::Leased {
-            id: new,
+            id: new_id,
             batch: LeasedPopBatch::new(&[offset], until, order)?,
             next: self.next_pop_offset,
         };
-        Some((new, [released, leased]))
+        Some((new_id, [released, leased]))
     }
 
-    /// [`Self::extend`], and the next delivery counts as the same attempt.
+    /// Like [`Self::extend`], but the next delivery counts as the same attempt.
     pub fn suspend(
         &self,
         id: PopBatchId,
         offset: i64,
         times: (i64, i64),
     ) -> Option<(PopBatchId, [PopLeaseChange; 2])> {
-        let (new, mut changes) = self.extend(id, offset, times)?;
+        let (new_id, mut changes) = self.extend(id, offset, times)?;
         if let [_, PopLeaseChange::Leased { batch, .. }] = &mut changes {
             batch.skips_reconsume_increment = true;
         }
-        Some((new, changes))
+        Some((new_id, changes))
     }
 
-    /// Whether [`Self::suspend`] has made this batch.
+    /// Whether this batch was created by [`Self::suspend`].
     pub fn is_suspended(&self, id: PopBatchId) -> bool {
         self.batches
             .get(&id)
             .is_some_and(|batch| batch.skips_reconsume_increment)
     }
 
-    /// The batch with this message that was handed out at this time.
+    /// The batch that was handed out at `pop_time` and contains the message at `offset`.
     pub fn batch_of(&self, pop_time: i64, offset: i64) -> Option<PopBatchId> {
-        let mut batches = self.batches.iter();
-        let found = batches.find(|(id, batch)| {
-            id.pop_time == pop_time && batch.bit(id.start_offset, offset).is_some()
-        });
-        found.map(|(id, _)| *id)
+        self.batches
+            .iter()
+            .find(|(id, batch)| {
+                id.pop_time == pop_time && batch.bit(id.start_offset, offset).is_some()
+            })
+            .map(|(id, _)| *id)
     }
 
-    /// Whether a lease has not ended yet.
+    /// Whether any lease has not expired yet.
     pub fn is_taken(&self, now: i64) -> bool {
         self.batches
             .values()
             .any(|batch| batch.invisible_until_ms > now)
     }
 
-    /// Makes [`Self::expired`] report each lease that has not ended yet, also if it has done so
-    /// before. Returns when the next one ends.
+    /// Makes [`Self::expired`] report every lease that has not expired yet, even one that it has
+    /// reported before. Returns when the next lease expires.
     pub fn watch_expiry(&mut self, now: i64) -> Option<i64> {
-        let open = self
+        let unexpired_batches = self
             .batches
             .iter()
             .filter(|(_, batch)| batch.invisible_until_ms > now);
         self.batches_by_expiry
-            .extend(open.map(|(id, batch)| (batch.invisible_until_ms, *id)));
+            .extend(unexpired_batches.map(|(id, batch)| (batch.invisible_until_ms, *id)));
         self.next_expiry()
     }
 
-    /// Changes the end of the leases of a whole batch and its holder. The batch keeps its id.
-    /// Returns `None` if it is completely acknowledged.
+    /// Changes the expiry time and the holder of a whole batch, which keeps its id. Returns `None`
+    /// if the batch is completely acknowledged.
     pub fn renew(
         &self,
         id: PopBatchId,
@@ -372,27 +398,31 @@ impl QueuePopLeases {
         })
     }
 
-    /// What the queue has for a consumer that reads it in order. While messages are on lease, only
-    /// the consumer that repeats its last attempt gets them.
+    /// Decides which messages a consumer that reads in order gets next. While messages are on
+    /// lease, they are given only to a consumer that retries with the same attempt id.
     pub fn next_ordered(&self, attempt: &str, now: i64) -> OrderedPopDecision {
         if self.batches.is_empty() {
             return OrderedPopDecision::Next(self.next_pop_offset);
         }
+
         let is_taken = self.is_taken(now);
-        let repeats = |batch: &LeasedPopBatch| {
+        let is_same_attempt = |batch: &LeasedPopBatch| {
             let order = batch.ordered_pop_info.as_deref();
             !attempt.is_empty() && order.is_some_and(|order| *order.attempt_id == *attempt)
         };
-        if is_taken && !self.batches.values().any(repeats) {
+        if is_taken && !self.batches.values().any(is_same_attempt) {
             return OrderedPopDecision::Taken;
         }
+
         let mut messages: Vec<(i64, u16)> = self
             .batches
             .iter()
             .flat_map(|(id, batch)| {
                 let messages = batch.messages(id.start_offset);
-                let more = u16::from(!is_taken && !batch.skips_reconsume_increment);
-                messages.map(move |(bit, at)| (at, batch.repeats(bit).saturating_add(more)))
+                let increment = u16::from(!is_taken && !batch.skips_reconsume_increment);
+                messages.map(move |(bit, offset)| {
+                    (offset, batch.repeats(bit).saturating_add(increment))
+                })
             })
             .collect();
         messages.sort_unstable();
@@ -400,8 +430,8 @@ impl QueuePopLeases {
         OrderedPopDecision::Again(messages)
     }
 
-    /// Messages of an ordered queue whose last attempt has ended, by batch: they were handed out
-    /// again `max_retries` times.
+    /// The messages of an ordered queue that have used up their attempts, by batch: they were
+    /// redelivered `max_retries` times, and their last lease has expired.
     pub fn exhausted(
         &self,
         now: i64,
@@ -422,52 +452,63 @@ impl QueuePopLeases {
             })
     }
 
-    /// Messages whose lease has ended, until about `most` are found.
-    pub fn expired(&mut self, now: i64, most: usize) -> ExpiredPopLeases {
+    /// Collects the messages whose lease has expired. Stops after the batch that reaches `max_messages`
+    /// messages.
+    pub fn expired(&mut self, now: i64, max_messages: usize) -> ExpiredPopLeases {
         let mut expired = ExpiredPopLeases::default();
-        let mut found = 0;
-        let mut free = Vec::new();
+        let mut message_count = 0;
+        let mut expired_ordered_entries = Vec::new();
+
         for entry in &self.batches_by_expiry {
             let (until, id) = *entry;
-            if until > now || found >= most {
+            if until > now || message_count >= max_messages {
                 break;
             }
+
             let Some(batch) = self.batches.get(&id) else {
                 continue;
             };
             if batch.ordered_pop_info.is_some() {
-                free.push(*entry);
+                expired_ordered_entries.push(*entry);
                 continue;
             }
-            let messages: Vec<i64> = batch.messages(id.start_offset).map(|(_, at)| at).collect();
-            found += messages.len();
+
+            let messages: Vec<i64> = batch
+                .messages(id.start_offset)
+                .map(|(_, offset)| offset)
+                .collect();
+            message_count += messages.len();
             expired.batches.push((id, messages));
         }
-        expired.unblocks_ordered_queue = !free.is_empty();
-        for entry in free {
+
+        // An ordered batch stays in the queue to be redelivered, so its expiry is reported only
+        // once.
+        expired.unblocks_ordered_queue = !expired_ordered_entries.is_empty();
+        for entry in expired_ordered_entries {
             self.batches_by_expiry.remove(&entry);
         }
         expired
     }
 
-    /// Notes that messages were copied to another topic. Their offsets count as open until the log
-    /// is safe up to `end`, the end of the copies. Without this, a power cut could lose the copies
-    /// but not the committed offset.
+    /// Records that messages from the offset `lowest` on were copied to another topic. Their
+    /// offsets are not committed until the log is durable up to `end`, the end of the copies.
+    /// Otherwise a power failure could lose the copies but keep the committed offset.
     pub fn moved(&mut self, lowest: i64, end: u64) {
         let is_full = self.unconfirmed_revives.len() >= MAX_MOVED;
         match self.unconfirmed_revives.back_mut() {
-            Some(last) if is_full => {
-                *last = (last.0.max(end), last.1.min(lowest));
+            Some((last_end, last_lowest)) if is_full => {
+                *last_end = end.max(*last_end);
+                *last_lowest = lowest.min(*last_lowest);
             }
             _ => self.unconfirmed_revives.push_back((end, lowest)),
         }
     }
 
-    /// Notes that the log is safe up to this position.
-    pub fn mark_durable(&mut self, safe: u64) {
+    /// Records that the log is durable up to this position.
+    pub fn mark_durable(&mut self, durable_position: u64) {
         while self
             .unconfirmed_revives
-            .pop_front_if(|(end, _)| *end <= safe)
+            .pop_front_if(|(end, _)| *end <= durable_position)
             .is_some()
         {}
     }
@@ -479,48 +520,54 @@ impl QueuePopLeases {
 
     /// Skips everything before this offset, because another consumer of the group has committed it.
     pub fn skip_to(&mut self, offset: i64) {
-        let before = self.batches.range(
+        let earlier_batches = self.batches.range(
             ..PopBatchId {
                 start_offset: offset,
                 pop_time: i64::MIN,
             },
         );
-        let done: Vec<(PopBatchId, u32)> = before
+        let skipped_messages: Vec<(PopBatchId, u32)> = earlier_batches
             .map(|(id, batch)| {
                 let messages = batch
                     .messages(id.start_offset)
-                    .filter(|(_, at)| *at < offset);
+                    .filter(|(_, message_offset)| *message_offset < offset);
                 (*id, messages.fold(0, |bits, (bit, _)| bits | 1 << bit))
             })
             .collect();
-        for (id, messages) in done {
+        for (id, messages) in skipped_messages {
             self.take(id, messages);
         }
+
         self.unconfirmed_revives
             .retain(|(_, lowest)| *lowest >= offset);
         self.next_pop_offset = self.next_pop_offset.max(offset);
     }
 
-    /// Removes leases on messages that the queue no longer has, because the log has lost its end.
+    /// Removes the leases on messages at or after the offset `end`, which the queue no longer has
+    /// because the log has lost its tail.
     pub fn truncate(&mut self, end: i64) {
         if self.next_pop_offset <= end {
             return;
         }
         self.next_pop_offset = end;
-        let lost: Vec<(PopBatchId, u32)> = self
+
+        let lost_messages: Vec<(PopBatchId, u32)> = self
             .batches
             .iter()
             .map(|(id, batch)| {
-                let messages = batch.messages(id.start_offset).filter(|(_, at)| *at >= end);
+                let messages = batch
+                    .messages(id.start_offset)
+                    .filter(|(_, offset)| *offset >= end);
                 (*id, messages.fold(0, |bits, (bit, _)| bits | 1 << bit))
             })
             .collect();
-        for (id, messages) in lost {
+        for (id, messages) in lost_messages {
             self.take(id, messages);
         }
     }
 
-    /// Lets the leases that have a holder last at least until this time, and returns them.
+    /// Extends the leases that have a holder to at least `until`. Returns their holders and
+    /// batches.
     pub fn prolong_held(&mut self, until: i64) -> Vec<(PopAutoRenewConsumerId, PopBatchId)> {
         let mut held = Vec::new();
         for (id, batch) in &mut self.batches {
@@ -543,8 +590,8 @@ impl QueuePopLeases {
         first.is_some_and(|batch| batch.ordered_pop_info.is_some())
     }
 
-    /// The queue is no longer read in order, so its messages go to the retry topic when their lease
-    /// has ended.
+    /// Records that the queue is no longer consumed in order, so its messages go to the retry topic
+    /// when their lease expires.
     pub fn forget_order(&mut self) {
         for (id, batch) in &mut self.batches {
             if batch.ordered_pop_info.take().is_some() {
@@ -554,7 +601,7 @@ impl QueuePopLeases {
         }
     }
 
-    /// The changes that lead to these leases from nothing.
+    /// The changes that rebuild these leases from an empty state.
     pub fn summary(&self) -> impl Iterator<Item = PopLeaseChange> {
         let batches = self
             .batches
@@ -570,23 +617,24 @@ impl QueuePopLeases {
         .chain(batches)
     }
 
-    /// Carries out a change. Parts that do not fit, for example an acknowledgement that comes
-    /// twice, have no effect.
+    /// Applies a change. Parts that do not match the current state, for example a duplicate
+    /// acknowledgement, have no effect.
     pub fn apply(&mut self, change: &PopLeaseChange) {
         match change {
             PopLeaseChange::Restarted { next } => *self = Self::new(*next),
             PopLeaseChange::Leased { id, batch, next } => {
                 if batch.ordered_pop_info.is_some() {
-                    // A message of an ordered queue is handed out again while its last batch is
-                    // still here.
+                    // A message of an ordered queue is redelivered while its previous batch still
+                    // exists, so it has to be removed from that batch.
                     for (_, offset) in batch.messages(id.start_offset) {
                         self.lose(offset);
                     }
                 }
+
                 self.next_pop_offset = self.next_pop_offset.max(*next);
-                if let Some(before) = self.batches.insert(*id, batch.clone()) {
+                if let Some(old_batch) = self.batches.insert(*id, batch.clone()) {
                     self.batches_by_expiry
-                        .remove(&(before.invisible_until_ms, *id));
+                        .remove(&(old_batch.invisible_until_ms, *id));
                 }
                 self.batches_by_expiry
                     .insert((batch.invisible_until_ms, *id));
@@ -595,6 +643,7 @@ impl QueuePopLeases {
         }
     }
 
+    /// Clears these message bits in a batch, and removes the batch when no message is left.
     fn take(&mut self, id: PopBatchId, messages: u32) {
         if let Some(batch) = self.batches.get_mut(&id) {
             batch.unacked_bits &= !messages;
@@ -606,13 +655,14 @@ impl QueuePopLeases {
         }
     }
 
-    /// Removes the lease on a message that is no longer in the log.
+    /// Removes the lease on the message at this offset, for example because the message is no
+    /// longer in the log.
     pub fn lose(&mut self, offset: i64) {
-        let found = self.batches.iter().find_map(|(id, batch)| {
+        let lease = self.batches.iter().find_map(|(id, batch)| {
             let bit = batch.bit(id.start_offset, offset)?;
             Some((*id, 1 << bit))
         });
-        if let Some((id, messages)) = found {
+        if let Some((id, messages)) = lease {
             self.take(id, messages);
         }
     }

@@ -1,8 +1,8 @@
-//! The body of a record in the topic of the leases: a version byte, then a list of entries.
+//! The body of a record in the lease topic: a version byte, then a list of entries.
 //!
 //! | Field of an entry | Bytes |
 //! |---|---|
-//! | type: 0 change with the names of the change before, 1 change with names, 2 group cleared | 1 |
+//! | type: 0 change with the same group and topic as the previous change, 1 change with names, 2 group cleared | 1 |
 //! | type 1, 2: length of the group's name, the name. Type 2 ends here | 2, n |
 //! | type 1: length of the topic's name, the name | 2, n |
 //! | source: 0 topic, 1 or 2 retry topic | 1 |
@@ -11,9 +11,9 @@
 //! | restarted: next | 8 |
 //! | released: start, pop time, messages | 8, 8, 4 |
 //! | leased: flags (1 ordered, 2 suspended, 4 has a holder) | 1 |
-//! | leased: start, pop time, until, open, next | 8, 8, 8, 4, 8 |
+//! | leased: start, pop time, invisible until, unacknowledged bits, next | 8, 8, 8, 4, 8 |
 //! | leased: number of distances, each distance | 1, 4 |
-//! | ordered: number of repeats, each one; length of the attempt, its text | 1, 2, 1, n |
+//! | ordered: number of redelivery counts, each count; length of the attempt id, its text | 1, 2, 1, n |
 //! | has a holder: the holder | 8 |
 //!
 //! Numbers are big-endian.
@@ -61,7 +61,7 @@ pub enum PopLeaseRecordEntry<'a> {
     GroupCleared(&'a str),
 }
 
-/// The bytes are not such a list.
+/// The error for a record body that is not a valid list of lease entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a list of leases")]
 pub struct MalformedPopLeaseRecord;
@@ -79,12 +79,12 @@ impl PopLeaseRecordEncoder {
         self.body.is_empty()
     }
 
-    /// The list so far.
+    /// The body that has been encoded so far.
     pub fn body(&self) -> &[u8] {
         &self.body
     }
 
-    /// Takes the list and begins a new one.
+    /// Takes the encoded body and begins a new one.
     pub fn take(&mut self) -> Vec<u8> {
         self.last_group_topic = None;
         std::mem::take(&mut self.body)
@@ -113,46 +113,56 @@ impl PopLeaseRecordEncoder {
             self.text(topic);
             self.last_group_topic = Some((group.into(), topic.into()));
         }
+
         self.body.push(queue.topic_kind as u8);
         self.put(&queue.id.to_be_bytes());
+
         match change {
             PopLeaseChange::Restarted { next } => {
                 self.body.push(kind::RESTARTED);
                 self.put(&next.to_be_bytes());
             }
-            PopLeaseChange::Leased { id, batch, next } => {
-                let flags = (u8::from(batch.ordered_pop_info.is_some()) * flag::ORDERED)
-                    | (u8::from(batch.skips_reconsume_increment) * flag::SUSPENDED)
-                    | (u8::from(batch.auto_renew_consumer.is_some()) * flag::HAS_HOLDER);
-                self.put(&[kind::LEASED, flags]);
-                self.id(*id);
-                self.put(&batch.invisible_until_ms.to_be_bytes());
-                self.put(&batch.unacked_bits.to_be_bytes());
-                self.put(&next.to_be_bytes());
-                self.body.push(count(batch.offset_diffs.len()));
-                for distance in &batch.offset_diffs {
-                    self.put(&distance.to_be_bytes());
-                }
-                if let Some(order) = &batch.ordered_pop_info {
-                    self.body.push(count(order.reconsume_times.len()));
-                    for repeats in &order.reconsume_times {
-                        self.put(&repeats.to_be_bytes());
-                    }
-                    // A longer id is not stored. Its consumer then has to wait until the lease
-                    // ends.
-                    let attempt = u8::try_from(order.attempt_id.len()).unwrap_or(0);
-                    self.body.push(attempt);
-                    self.put(&order.attempt_id.as_bytes()[..attempt.into()]);
-                }
-                if let Some(holder) = batch.auto_renew_consumer {
-                    self.put(&holder.0.get().to_be_bytes());
-                }
-            }
+            PopLeaseChange::Leased { id, batch, next } => self.leased(*id, batch, *next),
             PopLeaseChange::Released { id, messages } => {
                 self.body.push(kind::RELEASED);
                 self.id(*id);
                 self.put(&messages.to_be_bytes());
             }
+        }
+    }
+
+    /// Encodes the kind and the fields of [`PopLeaseChange::Leased`].
+    #[inline]
+    fn leased(&mut self, id: PopBatchId, batch: &LeasedPopBatch, next: i64) {
+        let flags = (u8::from(batch.ordered_pop_info.is_some()) * flag::ORDERED)
+            | (u8::from(batch.skips_reconsume_increment) * flag::SUSPENDED)
+            | (u8::from(batch.auto_renew_consumer.is_some()) * flag::HAS_HOLDER);
+        self.put(&[kind::LEASED, flags]);
+        self.id(id);
+        self.put(&batch.invisible_until_ms.to_be_bytes());
+        self.put(&batch.unacked_bits.to_be_bytes());
+        self.put(&next.to_be_bytes());
+
+        self.body.push(count(batch.offset_diffs.len()));
+        for distance in &batch.offset_diffs {
+            self.put(&distance.to_be_bytes());
+        }
+
+        if let Some(order) = &batch.ordered_pop_info {
+            self.body.push(count(order.reconsume_times.len()));
+            for repeats in &order.reconsume_times {
+                self.put(&repeats.to_be_bytes());
+            }
+
+            // An attempt id of more than 255 bytes is not stored. Its consumer then has to wait
+            // until the lease expires.
+            let attempt_id_length = u8::try_from(order.attempt_id.len()).unwrap_or(0);
+            self.body.push(attempt_id_length);
+            self.put(&order.attempt_id.as_bytes()[..attempt_id_length.into()]);
+        }
+
+        if let Some(holder) = batch.auto_renew_consumer {
+            self.put(&holder.0.get().to_be_bytes());
         }
     }
 
@@ -173,7 +183,7 @@ impl PopLeaseRecordEncoder {
     }
 
     fn text(&mut self, text: &str) {
-        // Names of topics and groups are far shorter.
+        // Names of topics and groups are far shorter than 64 KiB.
         let length = u16::try_from(text.len()).unwrap_or(0);
         self.put(&length.to_be_bytes());
         self.put(&text.as_bytes()[..length.into()]);
@@ -185,19 +195,20 @@ fn count(entries: usize) -> u8 {
     entries as u8
 }
 
-/// Calls `each` with the entries of a record, in their order.
+/// Calls `visit` with the entries of a record, in their order.
 ///
 /// # Errors
 ///
-/// At the first entry that cannot be read.
+/// Fails at the first entry that cannot be decoded.
 pub fn read<'a>(
     body: &'a [u8],
-    mut each: impl FnMut(PopLeaseRecordEntry<'a>),
+    mut visit: impl FnMut(PopLeaseRecordEntry<'a>),
 ) -> Result<(), MalformedPopLeaseRecord> {
     let mut fields = PopLeaseRecordReader(body);
     if fields.byte()? != VERSION {
         return Err(MalformedPopLeaseRecord);
     }
+
     let mut group = "";
     let mut topic = "";
     while !fields.0.is_empty() {
@@ -205,11 +216,12 @@ pub fn read<'a>(
             entry_type::SAME_NAMES => {}
             entry_type::NEW_NAMES => (group, topic) = (fields.name()?, fields.name()?),
             entry_type::GROUP_CLEARED => {
-                each(PopLeaseRecordEntry::GroupCleared(fields.name()?));
+                visit(PopLeaseRecordEntry::GroupCleared(fields.name()?));
                 continue;
             }
             _ => return Err(MalformedPopLeaseRecord),
         }
+
         let topic_kind = match fields.byte()? {
             0 => PopSourceTopicKind::Topic,
             1 => PopSourceTopicKind::Retry,
@@ -228,7 +240,8 @@ pub fn read<'a>(
             },
             _ => return Err(MalformedPopLeaseRecord),
         };
-        each(PopLeaseRecordEntry::Change {
+
+        visit(PopLeaseRecordEntry::Change {
             group,
             topic,
             queue: PopTopicKindAndQueueId { topic_kind, id },
@@ -294,6 +307,7 @@ impl<'a> PopLeaseRecordReader<'a> {
         let unacked_bits = u32::from_be_bytes(self.array()?);
         let next = self.long()?;
         let offset_diffs = self.list(|fields| fields.array().map(u32::from_be_bytes))?;
+
         let order = if flags & flag::ORDERED != 0 {
             let reconsume_times = self.list(|fields| fields.array().map(u16::from_be_bytes))?;
             let length = self.byte()?;
@@ -313,11 +327,14 @@ impl<'a> PopLeaseRecordReader<'a> {
         } else {
             None
         };
-        // Offsets near the highest number could not be added up.
-        let fits = (0..=i64::MAX / 2).contains(&id.start_offset) && unacked_bits != 0;
-        if !fits || flags & !flag::ALL != 0 {
+
+        // Adding a distance to an offset near `i64::MAX` would overflow.
+        let is_offset_valid = (0..=i64::MAX / 2).contains(&id.start_offset);
+        let has_unknown_flags = flags & !flag::ALL != 0;
+        if !is_offset_valid || unacked_bits == 0 || has_unknown_flags {
             return Err(MalformedPopLeaseRecord);
         }
+
         let batch = LeasedPopBatch {
             invisible_until_ms,
             unacked_bits,

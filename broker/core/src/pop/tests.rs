@@ -50,7 +50,7 @@ fn the_floor_is_the_first_message_that_is_not_acknowledged() {
     assert_eq!(queue.committable_offset(), 12);
     assert!(release(&mut queue, second, 16));
 
-    // The lease of this message gets longer, and its old id is void.
+    // Extending the lease of this message invalidates its old batch id.
     let (longer, changes) = queue.extend(first, 12, (500, 5_000)).unwrap();
     changes.iter().for_each(|change| queue.apply(change));
     assert!(!release(&mut queue, first, 12));
@@ -137,7 +137,7 @@ fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
     assert!(!release(&mut queue, old, 0), "only the new answer counts");
     assert!(release(&mut queue, new, 1));
 
-    // The first message gets more time, so the queue stays taken.
+    // The lease of the first message is extended, so the queue stays blocked.
     let (_, changes) = queue.extend(new, 0, (2, 3 * INVISIBLE)).unwrap();
     changes.iter().for_each(|change| queue.apply(change));
     let expired = queue.expired(INVISIBLE, 9);
@@ -236,7 +236,7 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
     assert!(writer.is_empty());
 
     for cut in 1..body.len() {
-        // Some cuts lie between two changes.
+        // A cut between two changes leaves a valid record, so either result is allowed.
         let _ = read(&body[..cut], drop);
     }
     assert_eq!(read(b"", drop), Err(MalformedPopLeaseRecord));
@@ -329,11 +329,11 @@ fn a_million_messages_on_lease_need_little_memory() {
     assert!(entry <= 88, "{entry} bytes");
 }
 
-// A model of one group that pops from one queue, with acknowledgements, longer leases, expiry,
-// crashes that lose the end of the log, and changes of the master. A simple model knows what each
-// message is.
+// A simulation of one group that pops from one queue, with acknowledgements, lease extensions,
+// expiry, crashes that lose the end of the log, and master changes. A simple reference model tracks
+// the state of each message.
 
-/// What the log has.
+/// A record in the simulated commit log.
 enum SimLogRecord {
     /// A message and its queue.
     Message(PopTopicKindAndQueueId, u32),
@@ -346,12 +346,12 @@ type MessagePosition = (PopTopicKindAndQueueId, i64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ModelLeaseState {
     Free,
-    /// On lease until this time.
+    /// The message is leased until this time.
     Leased(i64),
     Done,
 }
 
-/// What a consumer holds.
+/// A lease that a simulated consumer holds.
 struct HeldLease {
     place: MessagePosition,
     batch: PopBatchId,
@@ -362,15 +362,15 @@ struct LeaseSimulation {
     random: fastrand::Rng,
     now: i64,
     log: Vec<SimLogRecord>,
-    /// Everything before this position survives a crash.
+    /// The durable end of the log: all records before this position survive a crash.
     safe: usize,
     queues: BTreeMap<PopTopicKindAndQueueId, QueuePopLeases>,
-    /// The committed offsets in the file.
+    /// The committed offsets as last saved to the offset file.
     saved: BTreeMap<PopTopicKindAndQueueId, i64>,
-    /// Position in the log from which the leases are read.
+    /// The log position from which a restart replays the leases.
     begin: usize,
     simple: BTreeMap<MessagePosition, ModelLeaseState>,
-    /// Messages that a consumer has acknowledged at least once, or that nobody wants.
+    /// Messages that a consumer has acknowledged at least once, or that a filter has skipped.
     done: BTreeSet<u32>,
     held: Vec<HeldLease>,
 }
@@ -412,7 +412,7 @@ impl LeaseSimulation {
         self.simple.insert((queue, offset), ModelLeaseState::Free);
     }
 
-    /// Stores the changes and carries them out.
+    /// Appends the lease changes to the log and applies them.
     fn change(&mut self, queue: PopTopicKindAndQueueId, changes: &[PopLeaseChange]) {
         let mut writer = PopLeaseRecordEncoder::default();
         for change in changes {
@@ -436,7 +436,7 @@ impl LeaseSimulation {
                 break;
             }
             next = offset + 1;
-            // A third of the pops do not want each fifth message.
+            // A third of the pops have a filter that skips every fifth message.
             if filter > 0 || !message.is_multiple_of(5) {
                 offsets.push(offset);
             } else {
@@ -509,8 +509,8 @@ impl LeaseSimulation {
             let most = 1 + self.below(50);
             let expired = self.queues.get_mut(&id).unwrap().expired(self.now, most);
             for (batch, offsets) in expired.batches {
-                // The copies come first: if the log ends between them, the messages are still on
-                // lease.
+                // Append the retry copies before the release: if a crash loses the release, the
+                // messages are still leased.
                 for offset in &offsets {
                     self.put(RETRY, content[*offset as usize]);
                     let before = self.simple.insert((id, *offset), ModelLeaseState::Done);
@@ -549,8 +549,8 @@ impl LeaseSimulation {
         }
     }
 
-    /// A new master, or the same one after a restart, restores the leases. If the end of the log is
-    /// lost, so are the last messages, leases and acknowledgements.
+    /// Restores the leases from the log, as a new or restarted master does. If `loses` is set, the
+    /// end of the log is lost first, and with it the latest messages, leases and acknowledgements.
     fn restart(&mut self, loses: bool) {
         if loses {
             let rest = self.log.len() - self.safe;
@@ -559,7 +559,7 @@ impl LeaseSimulation {
             self.safe = keep;
         }
 
-        // It first waits until everything that it has is on disk.
+        // A new master first waits until its whole log is durable.
         self.safe = self.log.len();
         let before = std::mem::take(&mut self.queues);
         let mut reading = PopLeaseTableLoader::default();
@@ -576,7 +576,8 @@ impl LeaseSimulation {
             let content = self.content(id);
             let end = content.len() as i64;
 
-            // Offsets beyond the end of their queue are corrected before.
+            // The broker clamps committed offsets to the end of their queue before it restores
+            // leases.
             let committed = self.saved[&id].min(end);
             let queue = self
                 .queues
@@ -589,7 +590,7 @@ impl LeaseSimulation {
                 assert_eq!(queue.next_expiry(), before[&id].next_expiry(), "{id:?}");
             }
 
-            // What was not wanted may be looked at again.
+            // Messages that a filter skipped may be scanned again.
             self.simple
                 .retain(|place, _| place.0 != id || place.1 < queue.next_pop_offset());
             for offset in queue.next_pop_offset()..end {
@@ -655,7 +656,7 @@ impl LeaseSimulation {
             }
         }
 
-        // Everything that is still there is consumed.
+        // Consume all remaining messages.
         while self
             .simple
             .values()

@@ -1,8 +1,8 @@
 //! Enforces the quotas of users, topics and consumer groups on this broker (docs/quotas.md).
 //!
-//! Each of them with a quota has a [`QuotaLimiter`]. This module only decides how long a
-//! request waits, or that it is refused. It neither sleeps nor reads a clock: `now` is always
-//! [`store::Clock::monotonic`].
+//! Each user, topic or group that has a quota has a [`QuotaLimiter`]. This module only decides how
+//! long a request waits, or that it is rejected. It neither sleeps nor reads a clock: `now` is
+//! always [`store::Clock::monotonic`].
 
 mod rate;
 
@@ -15,17 +15,18 @@ use runtime::sync::Mutex;
 
 use self::rate::QuotaRateLimiter;
 
-/// Longest wait of a request whose client does not say how long it waits. Stock producers give up
-/// after 3 s.
+/// Maximum delay of a request whose client does not state its timeout. Apache's producers time out
+/// after 3 s by default.
 pub const MAX_DELAY: Duration = Duration::from_secs(2);
 
-/// Limit of waiting polls for a quota that names none. Polls that wait for a quota take memory.
+/// The limit of waiting polls for a quota that does not set one. It is needed because polls that
+/// wait for a quota use memory.
 const MAX_WAITING_POLLS: u64 = 100_000;
 
 const SEND_RATES: [QuotaKind; 2] = [QuotaKind::MessagesIn, QuotaKind::BytesIn];
 const POLL_RATES: [QuotaKind; 2] = [QuotaKind::MessagesOut, QuotaKind::BytesOut];
 
-/// Whom a quota limits.
+/// The kind of entity that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuotaScope {
     /// A user, on all topics together.
@@ -51,22 +52,23 @@ impl QuotaScope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the {} is over its quota of {limit} {}", scope.name(), kind.name())]
 pub struct QuotaExceeded {
-    /// Whose quota it is.
+    /// Whether the quota is that of a user, a topic or a group.
     pub scope: QuotaScope,
-    /// Which of its limits.
+    /// The limit of the quota that was exceeded.
     pub kind: QuotaKind,
-    /// The value of that limit.
+    /// The value of the exceeded limit.
     pub limit: u64,
 }
 
 /// The counters of one limit. They outlive changes of the quota.
 #[derive(Debug, Default)]
 pub struct QuotaCounters {
-    /// For a rate: messages or bytes so far. Otherwise: the current connections or polls.
+    /// For a rate, the total number of messages or bytes. For other limits, the current number of
+    /// connections or polls.
     pub usage: AtomicU64,
     /// Requests that had to wait.
     pub delayed_count: AtomicU64,
-    /// The sum of their waits.
+    /// The total time that delayed requests had to wait.
     pub total_delay_us: AtomicU64,
     /// Requests that were refused.
     pub refused_count: AtomicU64,
@@ -80,7 +82,7 @@ type QuotaCountersByKind = [QuotaCounters; QuotaKind::ALL.len()];
 pub struct QuotaLimiter {
     scope: QuotaScope,
     quota: Quota,
-    /// By [`QuotaKind`], whose first four are the rates.
+    /// The limiter of each rate, indexed by [`QuotaKind`], whose first four variants are the rates.
     rate_limiters: [Option<QuotaRateLimiter>; 4],
     counters: Arc<QuotaCountersByKind>,
 }
@@ -92,26 +94,31 @@ impl std::fmt::Debug for QuotaLimiter {
 }
 
 impl QuotaLimiter {
-    /// The limiter of a quota; `None` if it is empty. `before` is kept if its quota is the same.
-    /// Otherwise the rates begin anew, and connections and polls stay counted.
-    pub fn new(scope: QuotaScope, quota: Quota, before: Option<&Arc<Self>>) -> Option<Arc<Self>> {
+    /// Returns the limiter for a quota, or `None` if the quota is empty.
+    ///
+    /// The limiter `previous` is reused if its quota is the same. Otherwise the rate limits start
+    /// afresh, while connections and polls stay counted.
+    pub fn new(scope: QuotaScope, quota: Quota, previous: Option<&Arc<Self>>) -> Option<Arc<Self>> {
         if quota.is_empty() {
             return None;
         }
-        let same = before.filter(|before| before.quota == quota).cloned();
-        Some(same.unwrap_or_else(|| {
-            Arc::new(Self {
-                scope,
-                quota,
-                rate_limiters: std::array::from_fn(|at| {
-                    quota.get(QuotaKind::ALL[at]).map(QuotaRateLimiter::new)
-                }),
-                counters: before.map_or_else(Arc::default, |before| Arc::clone(&before.counters)),
-            })
+        if let Some(previous) = previous
+            && previous.quota == quota
+        {
+            return Some(Arc::clone(previous));
+        }
+
+        Some(Arc::new(Self {
+            scope,
+            quota,
+            rate_limiters: std::array::from_fn(|index| {
+                quota.get(QuotaKind::ALL[index]).map(QuotaRateLimiter::new)
+            }),
+            counters: previous.map_or_else(Arc::default, |previous| Arc::clone(&previous.counters)),
         }))
     }
 
-    /// Whom it limits.
+    /// Whether this limiter belongs to a user, a topic or a group.
     pub fn scope(&self) -> QuotaScope {
         self.scope
     }
@@ -126,8 +133,8 @@ impl QuotaLimiter {
         &self.counters[kind as usize]
     }
 
-    /// Whether a request has exceeded this rate after `since`. For connections and polls: whether
-    /// all places are taken, and a request has been refused.
+    /// For a rate, whether a request has exceeded it after `since`. For connections and polls,
+    /// whether all permits are in use and a request has been rejected.
     pub fn is_exhausted(&self, kind: QuotaKind, since: Duration) -> bool {
         let counters = self.counters(kind);
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -171,9 +178,9 @@ impl QuotaLimiter {
     }
 
     fn take_slot(&self, kind: QuotaKind, limit: u64) -> Result<QuotaPermit, QuotaExceeded> {
-        let one_more = |used| (used < limit).then_some(used + 1);
-        let used = &self.counters(kind).usage;
-        match used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
+        let increment = |count| (count < limit).then_some(count + 1);
+        let usage = &self.counters(kind).usage;
+        match usage.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment) {
             Ok(_) => Ok(QuotaPermit {
                 counters: Arc::clone(&self.counters),
                 kind,
@@ -183,7 +190,7 @@ impl QuotaLimiter {
     }
 }
 
-/// One connection or waiting poll, which counts until this is dropped.
+/// A permit for one connection or waiting poll. It counts against the quota until it is dropped.
 #[derive(Debug)]
 struct QuotaPermit {
     counters: Arc<QuotaCountersByKind>,
@@ -192,43 +199,43 @@ struct QuotaPermit {
 
 impl Drop for QuotaPermit {
     fn drop(&mut self) {
-        let used = &self.counters[self.kind as usize].usage;
-        used.fetch_sub(1, Ordering::Relaxed);
+        let usage = &self.counters[self.kind as usize].usage;
+        usage.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// The places of one connection in the quotas of its users and topics. It is dropped with the
-/// connection.
+/// The permits of one connection in the quotas of its users, topics and groups. They are dropped
+/// with the connection.
 #[derive(Debug, Default)]
 pub struct ConnectionQuotaPermits(Mutex<Vec<QuotaPermit>>);
 
 impl ConnectionQuotaPermits {
-    /// Frees the places before the value is dropped.
+    /// Releases the permits early, before this value is dropped.
     pub fn release(&self) {
         self.0.lock().clear();
     }
 }
 
-/// The places of a waiting poll in its quotas.
+/// The permits of a waiting poll in its quotas.
 #[derive(Debug)]
 pub struct LongPollQuotaPermits {
     _slots: [Option<QuotaPermit>; 3],
 }
 
-/// The quotas that apply to a request. A request that one of them refuses costs nothing in the
+/// The quotas that apply to a request. A request that one quota rejects is not charged to the
 /// others.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestQuotaLimiters<'a> {
-    /// That of the user who has signed the request.
+    /// The quota of the user who signed the request.
     pub user: Option<&'a QuotaLimiter>,
-    /// That of its topic.
+    /// The quota of the request's topic.
     pub topic: Option<&'a QuotaLimiter>,
-    /// That of its consumer group. Sends have none.
+    /// The quota of the request's consumer group. Send requests have none.
     pub group: Option<&'a QuotaLimiter>,
 }
 
 impl<'a> RequestQuotaLimiters<'a> {
-    /// The same with the quota of a consumer group.
+    /// Adds the quota of a consumer group.
     #[must_use]
     #[inline]
     pub fn with_group(self, group: Option<&'a Arc<QuotaLimiter>>) -> Self {
@@ -255,34 +262,47 @@ impl<'a> RequestQuotaLimiters<'a> {
         }
     }
 
-    /// Counts the connection, if it is not counted yet.
+    /// Takes a connection permit from each quota that limits connections, unless the connection
+    /// already has one. If a quota rejects the connection, the permits taken by this call are
+    /// released.
     #[inline]
-    pub fn admit_connection(self, slots: &ConnectionQuotaPermits) -> Result<(), QuotaExceeded> {
-        let limited = |limiter: Option<&'a QuotaLimiter>| {
+    pub fn admit_connection(
+        self,
+        connection_permits: &ConnectionQuotaPermits,
+    ) -> Result<(), QuotaExceeded> {
+        let connection_limit = |limiter: Option<&'a QuotaLimiter>| {
             Some((limiter?, limiter?.quota.get(QuotaKind::Connections)?))
         };
-        let all = [limited(self.user), limited(self.topic), limited(self.group)];
-        if all.iter().all(Option::is_none) {
+        let limits = [
+            connection_limit(self.user),
+            connection_limit(self.topic),
+            connection_limit(self.group),
+        ];
+        if limits.iter().all(Option::is_none) {
             return Ok(());
         }
-        let mut slots = slots.0.lock();
-        let before = slots.len();
-        for (limiter, limit) in all.into_iter().flatten() {
-            let is_of_limiter = |slot: &QuotaPermit| Arc::ptr_eq(&slot.counters, &limiter.counters);
-            if !slots.iter().any(is_of_limiter) {
-                let slot = limiter.take_slot(QuotaKind::Connections, limit.get());
-                let slot = slot.inspect_err(|_| slots.truncate(before))?;
-                slots.push(slot);
+
+        let mut permits = connection_permits.0.lock();
+        let previous_count = permits.len();
+        for (limiter, limit) in limits.into_iter().flatten() {
+            let is_from_limiter =
+                |permit: &QuotaPermit| Arc::ptr_eq(&permit.counters, &limiter.counters);
+            if !permits.iter().any(is_from_limiter) {
+                let permit = limiter
+                    .take_slot(QuotaKind::Connections, limit.get())
+                    .inspect_err(|_| permits.truncate(previous_count))?;
+                permits.push(permit);
             }
         }
         Ok(())
     }
 
-    /// Charges a send, and returns how long it has to wait before it is stored.
+    /// Charges a send request to its quotas, and returns how long it has to wait before it is
+    /// stored.
     ///
     /// # Errors
     ///
-    /// If that would be longer than `max_delay`. Nothing is charged then.
+    /// Fails if the wait would be longer than `max_delay`. Nothing is charged then.
     #[inline]
     pub fn admit_send(
         self,
@@ -290,6 +310,7 @@ impl<'a> RequestQuotaLimiters<'a> {
         max_delay: Duration,
         now: impl FnOnce() -> Duration,
     ) -> Result<Duration, QuotaExceeded> {
+        // Fast path: prepaid units cover the request, so the clock is not read.
         let is_prepaid = |limiter: &QuotaLimiter| {
             limiter.is_prepaid(QuotaKind::MessagesIn, messages)
                 && limiter.is_prepaid(QuotaKind::BytesIn, bytes)
@@ -305,31 +326,34 @@ impl<'a> RequestQuotaLimiters<'a> {
             });
             return Ok(Duration::ZERO);
         }
+
         let now_ns = nanoseconds(now());
         let delay = self.delay(SEND_RATES, max_delay, now_ns)?;
         self.charge(SEND_RATES, [messages, bytes], now_ns);
         Ok(delay)
     }
 
-    /// Counts the refusal of a send that has waited too long behind others. `None` if sends have no
-    /// limit any more.
+    /// Counts the rejection of a send request that has been queued for too long, and returns the
+    /// limit to blame. Returns `None` if sends are no longer limited.
     pub fn refuse_send(self, now: Duration) -> Option<QuotaExceeded> {
         let longest = self.longest_delay(SEND_RATES, nanoseconds(now));
         let mut cause = longest.map(|(limiter, kind, _)| (limiter, kind));
+
+        // If no limit causes a delay at the moment, blame the first one that is set.
         self.each(|limiter| {
             let mut kinds = SEND_RATES.into_iter();
-            let limited = kinds.find(|kind| limiter.quota.get(*kind).is_some());
-            cause = cause.or(limited.map(|kind| (limiter, kind)));
+            let limited_kind = kinds.find(|kind| limiter.quota.get(*kind).is_some());
+            cause = cause.or(limited_kind.map(|kind| (limiter, kind)));
         });
         cause.map(|(limiter, kind)| limiter.refuse(kind))
     }
 
-    /// How long a pull or pop has to wait before it reads. What it gets is charged afterwards, with
-    /// [`RequestQuotaLimiters::charge_poll`].
+    /// Returns how long a pull or pop has to wait before it reads. The messages that it gets are
+    /// charged afterwards, with [`RequestQuotaLimiters::charge_poll`].
     ///
     /// # Errors
     ///
-    /// If that would be longer than `max_delay`.
+    /// Fails if the wait would be longer than `max_delay`.
     pub fn admit_poll(self, max_delay: Duration, now: Duration) -> Result<Duration, QuotaExceeded> {
         self.delay(POLL_RATES, max_delay, nanoseconds(now))
     }
@@ -339,7 +363,7 @@ impl<'a> RequestQuotaLimiters<'a> {
         self.longest_delay(POLL_RATES, nanoseconds(now)).is_none()
     }
 
-    /// Charges what a pull or pop has got.
+    /// Charges the messages and bytes that a pull or pop has received.
     pub fn charge_poll(self, (messages, bytes): (u64, u64), now: impl FnOnce() -> Duration) {
         if !self.is_empty() {
             self.charge(POLL_RATES, [messages, bytes], nanoseconds(now()));
@@ -349,11 +373,13 @@ impl<'a> RequestQuotaLimiters<'a> {
     /// The lowest limit of this kind; `usize::MAX` without any.
     pub fn limit(self, kind: QuotaKind) -> usize {
         let mut lowest = u64::MAX;
-        self.each(|of| lowest = lowest.min(of.quota.get(kind).map_or(u64::MAX, u64::from)));
+        self.each(|limiter| {
+            lowest = lowest.min(limiter.quota.get(kind).map_or(u64::MAX, u64::from))
+        });
         usize::try_from(lowest).unwrap_or(usize::MAX)
     }
 
-    /// Counts a poll that waits, for messages or for its quota.
+    /// Takes the permits for a poll that waits, either for messages or for its quota.
     pub fn admit_waiting_poll(self) -> Result<LongPollQuotaPermits, QuotaExceeded> {
         let take = |limiter: &QuotaLimiter| {
             let limit = limiter.quota.get(QuotaKind::WaitingPolls);
@@ -407,6 +433,7 @@ impl<'a> RequestQuotaLimiters<'a> {
         let Some((limiter, kind, delay_ns)) = self.longest_delay(kinds, now_ns) else {
             return Ok(Duration::ZERO);
         };
+
         let delay = Duration::from_nanos(delay_ns);
         limiter
             .counters(kind)
@@ -415,18 +442,17 @@ impl<'a> RequestQuotaLimiters<'a> {
         if delay > max_delay {
             return Err(limiter.refuse(kind));
         }
-        let QuotaCounters {
-            delayed_count: delayed,
-            total_delay_us: delay_us,
-            ..
-        } = limiter.counters(kind);
-        delayed.fetch_add(1, Ordering::Relaxed);
-        delay_us.fetch_add(delay_ns / 1_000, Ordering::Relaxed);
+
+        let counters = limiter.counters(kind);
+        counters.delayed_count.fetch_add(1, Ordering::Relaxed);
+        counters
+            .total_delay_us
+            .fetch_add(delay_ns / 1_000, Ordering::Relaxed);
         Ok(delay)
     }
 }
 
-/// It is enough for 584 years.
+/// Converts a duration to nanoseconds. A `u64` is enough for 584 years.
 fn nanoseconds(time: Duration) -> u64 {
     time.as_nanos() as u64
 }

@@ -1,11 +1,11 @@
-//! A limit of messages or bytes a second, as a bucket that may be overdrawn.
+//! A limit of messages or bytes per second, as a token bucket that may be overdrawn.
 //!
 //! A request passes when the requests before it are paid for, whatever its own size. So a message
-//! that is larger than the quota of a second gets through, and a pull can be charged when its size
-//! is known. `governor` keeps the account.
+//! that is larger than one second's quota gets through, and a pull can be charged once its size is
+//! known. `governor` implements the bucket, and calls a token a *cell*.
 //!
-//! Reading the clock and the account takes some 450 instructions. So while the account has room, a
-//! little is taken from it in advance, and most sends only count that down.
+//! Reading the clock and the bucket takes about 450 instructions. So while the bucket has enough
+//! cells, a few are taken in advance, and most sends only decrement that prepaid amount.
 
 use std::cell::Cell;
 use std::num::{NonZeroU32, NonZeroU64};
@@ -17,14 +17,14 @@ use governor::nanos::Nanos;
 use governor::state::{InMemoryState, NotKeyed};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// A client that was idle may use the quota of this time at once.
+/// A client that was idle may use this period's worth of quota in one burst.
 const BURST_NS: u64 = SECOND_NS;
-/// The quota of this time is taken in advance.
+/// This period's worth of quota is taken from the bucket in advance.
 const ADVANCE_NS: u64 = SECOND_NS / 100;
-/// `governor` needs a whole number of nanoseconds for each cell. With at most so many cells a
-/// second, rounding takes away less than 1 %. Higher rates have several bytes in a cell.
+/// `governor` needs a whole number of nanoseconds per cell. With at most this many cells per
+/// second, rounding loses less than 1 %. At higher rates, a cell stands for several bytes.
 const MAX_CELLS_PER_SECOND: u64 = 10_000_000;
-/// Most cells that can be owed. It is worth 7 minutes or more.
+/// The maximum number of cells that can be owed. They are worth at least 7 minutes.
 const CAPACITY: NonZeroU32 = NonZeroU32::MAX;
 
 thread_local! {
@@ -43,15 +43,15 @@ impl governor::clock::Clock for RateLimiterClock {
     }
 }
 
-/// Times are nanoseconds of the monotonic clock.
+/// The limiter of one rate. All times are nanoseconds of the monotonic clock.
 pub(super) struct QuotaRateLimiter {
     limiter: RateLimiter<NotKeyed, InMemoryState, RateLimiterClock, StateInformationMiddleware>,
     units_per_token: u64,
     token_interval_ns: u64,
     /// When the next request may pass.
     next_allowed_at_ns: AtomicU64,
-    /// Units that the account has been charged for and no request has used. It is negative if
-    /// several threads took the last ones.
+    /// Units that have been taken from the bucket but not yet used by a request. The value is
+    /// negative if several threads took the last ones concurrently.
     prepaid_units: AtomicI64,
 }
 
@@ -59,13 +59,14 @@ impl QuotaRateLimiter {
     pub(super) fn new(per_second: NonZeroU64) -> Self {
         let units_per_cell = per_second.get().div_ceil(MAX_CELLS_PER_SECOND);
         let cell_ns = SECOND_NS.div_ceil(per_second.get() / units_per_cell);
-        let period = governor::Quota::with_period(std::time::Duration::from_nanos(cell_ns));
-        let period = period.unwrap_or(governor::Quota::per_second(CAPACITY));
-        // The account counts from the time at which it is made.
+        let quota = governor::Quota::with_period(std::time::Duration::from_nanos(cell_ns))
+            .unwrap_or(governor::Quota::per_second(CAPACITY));
+
+        // `governor` measures time from the creation of the limiter, so that has to be at time 0.
         REQUEST_TIME_NS.set(0);
         let state = InMemoryState::default();
         Self {
-            limiter: RateLimiter::new(period.allow_burst(CAPACITY), state, RateLimiterClock),
+            limiter: RateLimiter::new(quota.allow_burst(CAPACITY), state, RateLimiterClock),
             units_per_token: units_per_cell,
             token_interval_ns: cell_ns,
             next_allowed_at_ns: AtomicU64::new(0),
@@ -73,27 +74,27 @@ impl QuotaRateLimiter {
         }
     }
 
-    /// How long a request has to wait for those before it.
+    /// How long a request has to wait until the requests before it are paid for.
     #[inline]
     pub(super) fn delay_ns(&self, now_ns: u64) -> u64 {
         let ready_at_ns = self.next_allowed_at_ns.load(Ordering::Relaxed);
         ready_at_ns.saturating_sub(now_ns)
     }
 
-    /// Whether so many messages or bytes are paid for already.
+    /// Whether this many messages or bytes are prepaid.
     #[inline]
     pub(super) fn is_prepaid(&self, units: u64) -> bool {
         self.prepaid_units.load(Ordering::Relaxed) >= units.cast_signed()
     }
 
-    /// Counts messages or bytes that are paid for already.
+    /// Deducts messages or bytes from the prepaid amount.
     #[inline]
     pub(super) fn use_prepaid(&self, units: u64) {
         self.prepaid_units
             .fetch_sub(units.cast_signed(), Ordering::Relaxed);
     }
 
-    /// Counts messages or bytes.
+    /// Charges messages or bytes: first to the prepaid amount, and the rest to the bucket.
     pub(super) fn charge(&self, units: u64, now_ns: u64) {
         self.use_prepaid(units);
         let unpaid = self.prepaid_units.fetch_max(0, Ordering::Relaxed).min(0);
@@ -101,27 +102,31 @@ impl QuotaRateLimiter {
         let Some(owed_ns) = self.debit(cells, now_ns) else {
             return;
         };
+
+        // A debt beyond the burst delays later requests. If there is room instead, prepay some
+        // units.
         if owed_ns > BURST_NS {
             let ready_at_ns = now_ns + owed_ns - BURST_NS;
             self.next_allowed_at_ns
                 .fetch_max(ready_at_ns, Ordering::Relaxed);
         } else if owed_ns + ADVANCE_NS <= BURST_NS {
-            let cells = ADVANCE_NS / self.token_interval_ns;
-            self.debit(cells, now_ns);
-            let units = (cells * self.units_per_token).cast_signed();
-            self.prepaid_units.fetch_add(units, Ordering::Relaxed);
+            let advance_cells = ADVANCE_NS / self.token_interval_ns;
+            self.debit(advance_cells, now_ns);
+            let advance_units = (advance_cells * self.units_per_token).cast_signed();
+            self.prepaid_units
+                .fetch_add(advance_units, Ordering::Relaxed);
         }
     }
 
-    /// Takes cells from the account, and returns the time until it is full again; `None` for no
-    /// cells.
+    /// Takes cells from the bucket, and returns the time until it is full again. Returns `None` if
+    /// `cells` is 0.
     fn debit(&self, cells: u64, now_ns: u64) -> Option<u64> {
         let cells = NonZeroU32::new(u32::try_from(cells).unwrap_or(u32::MAX))?;
         REQUEST_TIME_NS.set(now_ns);
-        let free = match self.limiter.check_n(cells) {
+        let remaining_cells = match self.limiter.check_n(cells) {
             Ok(Ok(account)) => account.remaining_burst_capacity(),
             _ => 0,
         };
-        Some(u64::from(CAPACITY.get() - free) * self.token_interval_ns)
+        Some(u64::from(CAPACITY.get() - remaining_cells) * self.token_interval_ns)
     }
 }

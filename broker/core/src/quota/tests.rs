@@ -53,7 +53,7 @@ fn a_message_larger_than_a_second_of_the_quota_passes_and_the_next_one_pays() {
         "the topic is over its quota of 1000 bytesInPerSecond"
     );
     assert_eq!(send(1_000, START + 7 * SECOND), Ok(2 * SECOND));
-    // Time that was not used is not saved beyond one second.
+    // Unused quota accumulates for at most one second.
     let later = START + 1_000 * SECOND;
     assert_eq!(send(2_000, later), Ok(ZERO));
     assert_eq!(send(1, later), Ok(SECOND));
@@ -74,7 +74,7 @@ fn the_stricter_quota_decides_and_a_refusal_costs_nothing() {
         of_topic(&topic).admit_send((1, 1), ZERO, || START),
         Ok(ZERO)
     );
-    // Consumers have their own account.
+    // Polls are charged separately from sends.
     assert!(both.may_poll(START));
     both.charge_poll((1, 150), || START);
     assert!(!both.may_poll(START + SECOND));

@@ -1,5 +1,5 @@
-//! Whether this slave acts for its master: while the master of the group is gone, the slave with
-//! the smallest id sends what falls due to other masters.
+//! Whether this slave acts for its master. While the master of the group is down, the slave with
+//! the smallest id sends messages that become due to other masters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +29,9 @@ impl ActingMasterState {
         self.inner.lock().is_acting
     }
 
-    /// Notes that this slave acts from now on. Returns false if a master has returned since
-    /// `master_returned` was read; then it must not.
+    /// Starts acting for the master. `master_returned` is an earlier result of
+    /// [`Self::master_returned`]. Returns false, and does not start, if a master has returned since
+    /// then.
     pub fn begin(&self, master_returned: Option<Duration>) -> bool {
         let mut state = self.inner.lock();
         state.is_acting = state.master_returned_at == master_returned;
@@ -48,18 +49,19 @@ impl ActingMasterState {
         self.inner.lock().master_returned_at
     }
 
-    /// Called when the master returns, before it takes the progress of this slave. Waits until this
-    /// slave does not act any more. Returns false if it still acts after this time.
-    pub fn end_for_master(&self, now: Duration, patience: Duration) -> bool {
+    /// Asks this slave to stop acting, and waits until it has. Called when the master returns,
+    /// before it takes over this slave's progress. Returns false if the slave is still acting after
+    /// `timeout`.
+    pub fn end_for_master(&self, now: Duration, timeout: Duration) -> bool {
         let mut state = self.inner.lock();
         state.master_returned_at = Some(now);
         self.signal.wake();
         self.changed
-            .wait_while_for(&mut state, |state| state.is_acting, patience);
+            .wait_while_for(&mut state, |state| state.is_acting, timeout);
         !state.is_acting
     }
 
-    /// Woken when a master returns.
+    /// The signal that is woken when a master returns.
     pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }

@@ -15,15 +15,16 @@ pub fn is_synchronous(config: &BrokerConfig) -> bool {
         || config.in_sync_replicas > 1
 }
 
-/// How many members must be in sync, with the master, for it to accept sends in controller mode.
+/// How many members, including the master, must be in sync for the master to accept sends in
+/// controller mode.
 pub fn required_replicas(config: &BrokerConfig) -> usize {
     let is_adaptive = config.enable_auto_in_sync_replicas || config.all_ack_in_sync_state_set;
-    let fixed = if is_adaptive {
+    let configured_replicas = if is_adaptive {
         1
     } else {
         config.in_sync_replicas
     };
-    usize::try_from(fixed.max(config.min_in_sync_replicas)).unwrap_or(1)
+    usize::try_from(configured_replicas.max(config.min_in_sync_replicas)).unwrap_or(1)
 }
 
 /// Why the controller has not accepted a heartbeat.
@@ -46,7 +47,8 @@ pub enum ControllerHeartbeatError {
     },
 }
 
-/// The member, and its contact with the controller.
+/// The state of a broker in controller mode: its failover state machine, and the result of its
+/// heartbeats to the controller.
 #[derive(Debug)]
 pub struct FailoverAndHeartbeatState {
     failover_state_machine: Mutex<ReplicaFailoverStateMachine>,
@@ -60,7 +62,7 @@ struct ControllerHeartbeatStatus {
 }
 
 impl FailoverAndHeartbeatState {
-    /// For a member that has sent no heartbeat yet.
+    /// Creates the state of a member that has not sent a heartbeat yet.
     pub fn new(member: ReplicaFailoverStateMachine) -> Self {
         Self {
             failover_state_machine: Mutex::new(member),
@@ -68,12 +70,13 @@ impl FailoverAndHeartbeatState {
         }
     }
 
-    /// Locks the member. Only the replication thread changes it.
+    /// Locks the failover state machine. Only the replication thread changes it.
     pub fn replica(&self) -> MutexGuard<'_, ReplicaFailoverStateMachine> {
         self.failover_state_machine.lock()
     }
 
-    /// Notes the time of a response on the monotonic clock, or why there was none.
+    /// Records the result of a heartbeat: the time of the response on the monotonic clock, or the
+    /// error.
     pub fn set_controller_contact(&self, result: Result<Duration, ControllerHeartbeatError>) {
         let mut contact = self.heartbeat_status.lock();
         contact.answered_at = result.as_ref().ok().copied().or(contact.answered_at);
@@ -84,8 +87,12 @@ impl FailoverAndHeartbeatState {
     pub fn controller_error(&self, now: Duration) -> Option<String> {
         let timeout = self.replica().election_timeout().duration();
         let contact = self.heartbeat_status.lock();
-        let is_recent = |at| now.saturating_sub(at) < timeout;
-        (!contact.answered_at.is_some_and(is_recent)).then(|| match &contact.error {
+        let is_recent = |answered_at| now.saturating_sub(answered_at) < timeout;
+        if contact.answered_at.is_some_and(is_recent) {
+            return None;
+        }
+
+        Some(match &contact.error {
             Some(error) => format!("the controller does not answer: {error}"),
             None => "the controller does not answer: no response yet".to_owned(),
         })

@@ -2,19 +2,20 @@
 
 use runtime::sync::Mutex;
 
-/// The state of the connection.
+/// The state of a slave's replication connection to its master.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HaClientStatus {
     /// The master's replication address, if it is connected.
     pub master_ha_address: Option<String>,
-    /// The main address that a returning master has sent (EXCHANGE_BROKER_HA_INFO), until a name
-    /// server knows it.
+    /// The broker address that a returning master has announced with EXCHANGE_BROKER_HA_INFO. It is
+    /// kept until a name server knows that master.
     pub announced_master_address: Option<String>,
     /// Whether the connection is open.
     pub connected: bool,
-    /// Whether anything has arrived on it. The kernel of a frozen master still accepts connections.
+    /// Whether anything has been received on the connection. An open connection alone proves
+    /// little, because the kernel of a frozen master still accepts connections.
     pub has_heard_master: bool,
-    /// Whether the master is one of our own brokers.
+    /// Whether the master is a RocketCluster broker.
     pub is_rocketcluster_master: bool,
     /// Why the connection is not open.
     pub disconnect_reason: Option<String>,
@@ -35,14 +36,14 @@ pub struct HaClientStatus {
     /// Whether the master's log was refused because the two logs have nothing in common; `None` if
     /// they were not compared yet.
     pub is_master_log_unrelated: Option<bool>,
-    /// Bytes that were cut off this log because the master did not have them.
+    /// Bytes that were truncated from this slave's log because the master did not have them.
     pub truncated_bytes: u64,
 }
 
 /// Why a slave with a fixed role is not ready.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SlaveNotReadyReason {
-    /// The connection is not open; with [`HaClientStatus::disconnect_reason`].
+    /// The connection is not open. Contains [`HaClientStatus::disconnect_reason`].
     #[error("not connected to its master: {}", .0.as_deref().unwrap_or("not tried yet"))]
     Disconnected(Option<String>),
     /// The master has not said where its log ends.
@@ -53,7 +54,7 @@ pub enum SlaveNotReadyReason {
     Lagging(u64),
 }
 
-/// Holds the [`HaClientStatus`].
+/// A [`HaClientStatus`] that is shared between threads.
 #[derive(Debug, Default)]
 pub struct SharedHaClientStatus(Mutex<HaClientStatus>);
 
@@ -69,7 +70,7 @@ impl SharedHaClientStatus {
     }
 
     /// Notes that the connection is not open, with the reason.
-    pub fn set_disconnected(&self, problem: String) {
+    pub fn set_disconnected(&self, reason: String) {
         self.update(|ha_client| {
             ha_client.connected = false;
             ha_client.has_heard_master = false;
@@ -78,7 +79,7 @@ impl SharedHaClientStatus {
             // The next connection compares the logs again. Until then a refused log stays refused.
             ha_client.is_master_log_unrelated =
                 ha_client.is_master_log_unrelated.filter(|refused| *refused);
-            ha_client.disconnect_reason = Some(problem);
+            ha_client.disconnect_reason = Some(reason);
         });
     }
 
@@ -97,7 +98,7 @@ impl SharedHaClientStatus {
             .map(|end| end.saturating_sub(own_end))
     }
 
-    /// Ready if the connection is open and the slave is at most `max_lag` bytes behind.
+    /// Checks readiness: the connection must be open, and the slave at most `max_lag` bytes behind.
     pub fn ready(&self, own_end: u64, max_lag: u64) -> Result<(), SlaveNotReadyReason> {
         let ha_client = self.0.lock();
         if !ha_client.connected {

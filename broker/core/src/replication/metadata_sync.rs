@@ -12,23 +12,24 @@ use tokio::sync::Notify;
 
 use crate::metadata::topic::{TopicTable, needs_settings};
 
-/// Limit of unknown topics that are noted. Others are found in the next round.
+/// Maximum number of unknown topics that are recorded. The next metadata sync finds any others.
 const MAX_UNKNOWN_TOPICS: usize = 1_024;
 
-/// The state of a slave's copies.
+/// The state of a slave's synchronization of metadata from its master.
 #[derive(Default)]
 pub struct MetadataSyncState {
     /// Topics in the log that this broker does not know.
     pub unknown_topics: Mutex<HashSet<Box<str>>>,
     /// Notifies that there may be unknown topics.
     pub sync_requested: Notify,
-    /// The connection of the master's last response.
+    /// The connection on which the master last responded.
     master_connection: Mutex<Option<Arc<Connection>>>,
     is_master_responding: AtomicBool,
     is_initial_sync: AtomicBool,
-    /// The oldest file of the log, while retention waits for the master to copy what waits in it.
+    /// The range of the oldest log file, while retention cannot delete it until the master has
+    /// copied the messages that still wait in it.
     pub retention_blocked_range: Mutex<Option<Range<u64>>>,
-    /// The master needs nothing below this position any more.
+    /// The master has confirmed that it no longer needs the log below this position.
     pub deletable_below_phy_offset: AtomicU64,
     /// When all metadata was last copied, in ms since 1970; 0 for never.
     last_sync_ms: AtomicI64,
@@ -44,33 +45,37 @@ impl std::fmt::Debug for MetadataSyncState {
 }
 
 impl MetadataSyncState {
-    /// Called for new messages in the log, on the thread that dispatches them.
+    /// Requests a metadata sync if new messages belong to unknown topics. Called on the thread that
+    /// dispatches the messages.
     pub fn on_messages_arrived(&self, topics: &TopicTable, arrivals: &[DispatchedMessage]) {
-        let mut last: Option<&str> = None;
+        let mut previous_topic: Option<&str> = None;
         for arrival in arrivals {
             let topic = arrival.queue.topic();
-            if last == Some(topic) {
+            if previous_topic == Some(topic) {
                 continue;
             }
-            last = Some(topic);
+            previous_topic = Some(topic);
+
             if topics.get(topic).is_none() && needs_settings(topic) {
-                let mut unknown = self.unknown_topics.lock();
-                if unknown.len() < MAX_UNKNOWN_TOPICS && unknown.insert(topic.into()) {
+                let mut unknown_topics = self.unknown_topics.lock();
+                if unknown_topics.len() < MAX_UNKNOWN_TOPICS && unknown_topics.insert(topic.into())
+                {
                     self.sync_requested.notify_one();
                 }
             }
         }
     }
 
-    /// Whether this copy has not caught up since it started or was emptied, so that its offsets may
-    /// be far older than those that clients have seen.
+    /// Whether this replica has not caught up since it started or its log was emptied. Its offsets
+    /// may then be far older than those that clients have seen.
     pub fn is_initial_copy(&self) -> bool {
         self.is_initial_sync.load(Ordering::Acquire)
     }
 
-    /// See [`Self::is_initial_copy`].
-    pub fn set_filling(&self, is_filling: bool) {
-        self.is_initial_sync.store(is_filling, Ordering::Release);
+    /// Sets [`Self::is_initial_copy`].
+    pub fn set_filling(&self, is_initial_copy: bool) {
+        self.is_initial_sync
+            .store(is_initial_copy, Ordering::Release);
     }
 
     /// Whether the master has answered the last request and the connection is still open.

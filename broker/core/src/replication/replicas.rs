@@ -14,9 +14,9 @@ use store::Clock;
 /// The conditions for an acknowledgement by a synchronous master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InSyncReplicaPolicy {
-    /// Number of copies, including the master's own.
+    /// Number of replicas that must have a message, including the master.
     pub in_sync_replicas: usize,
-    /// Least number of copies that must be in sync.
+    /// Minimum number of replicas, including the master, that must be in sync.
     pub min_in_sync_replicas: usize,
     /// Every slave that is in sync must have the message.
     pub needs_all_acks: bool,
@@ -27,7 +27,8 @@ pub struct InSyncReplicaPolicy {
 }
 
 impl InSyncReplicaPolicy {
-    /// The rule from these keys. At least one slave must have the message, as in 4.9.
+    /// Derives the policy from the configuration. At least one slave must have the message, as in
+    /// RocketMQ 4.9.
     pub fn new(config: &BrokerConfig) -> Self {
         let count = |n: i32| usize::try_from(n).unwrap_or(0).max(2);
         Self {
@@ -40,7 +41,7 @@ impl InSyncReplicaPolicy {
     }
 }
 
-/// The result of all slaves' reports.
+/// The replication progress that follows from the reports of all slaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InSyncReplicaStatus {
     /// Number of connected slaves that are in sync.
@@ -49,26 +50,30 @@ pub struct InSyncReplicaStatus {
     pub replicated_offset: Option<u64>,
 }
 
-/// `acked` are the positions that the connected slaves have reported; `end` is the end of the
+/// Computes how many slaves are in sync, and up to which position the log is replicated.
+///
+/// `acked` are the positions that the connected slaves have reported, and `end` is the end of the
 /// master's log.
-pub fn evaluate(acked: &mut [u64], end: u64, rule: &InSyncReplicaPolicy) -> InSyncReplicaStatus {
+pub fn evaluate(acked: &mut [u64], end: u64, policy: &InSyncReplicaPolicy) -> InSyncReplicaStatus {
     acked.sort_unstable_by(|a, b| b.cmp(a));
     let in_sync_slaves = acked
         .iter()
-        .take_while(|acked| end.saturating_sub(**acked) <= rule.max_gap_bytes)
+        .take_while(|acked| end.saturating_sub(**acked) <= policy.max_gap_bytes)
         .count();
-    let mut slaves = rule.in_sync_replicas - 1;
-    if rule.auto_in_sync_replicas {
-        slaves = slaves
+
+    let mut required_slaves = policy.in_sync_replicas - 1;
+    if policy.auto_in_sync_replicas {
+        required_slaves = required_slaves
             .min(in_sync_slaves)
-            .max(rule.min_in_sync_replicas - 1);
+            .max(policy.min_in_sync_replicas - 1);
     }
-    if rule.needs_all_acks {
-        slaves = in_sync_slaves.max(rule.min_in_sync_replicas - 1);
+    if policy.needs_all_acks {
+        required_slaves = in_sync_slaves.max(policy.min_in_sync_replicas - 1);
     }
+
     InSyncReplicaStatus {
         in_sync_slaves,
-        replicated_offset: acked.get(slaves - 1).copied(),
+        replicated_offset: acked.get(required_slaves - 1).copied(),
     }
 }
 
@@ -77,15 +82,15 @@ pub fn evaluate(acked: &mut [u64], end: u64, rule: &InSyncReplicaPolicy) -> InSy
 pub struct SlaveReplica {
     /// The slave's address on this connection.
     pub peer: SocketAddr,
-    /// Its id in controller mode.
+    /// The slave's broker id in controller mode.
     pub replica_id: Option<u64>,
-    /// The end of its log in its last report.
+    /// The end of the slave's log, according to its last report.
     pub acked_offset: AtomicU64,
-    /// Time of its last report, in ms since 1970.
+    /// Time of the slave's last report, in ms since 1970.
     pub acked_at_ms: AtomicI64,
-    /// Position of the next chunk for it.
+    /// Position of the next chunk to send to the slave.
     pub sent_offset: AtomicU64,
-    /// Bytes of the log sent to it.
+    /// Bytes of the log that were sent to the slave.
     pub transferred_bytes: AtomicU64,
     /// Bytes sent in the last full second.
     pub bytes_per_second: AtomicU64,
@@ -106,11 +111,12 @@ impl SlaveReplica {
     }
 }
 
-/// Limit of slaves whose addresses are noted. A group has only a few.
+/// Maximum number of slaves whose addresses are recorded. A group has only a few.
 const MAX_CALLERS: usize = 64;
-/// How long a slave that has disconnected is expected back, unless `totalReplicas` says so.
+/// How long a disconnected slave is expected to return, unless `totalReplicas` sets the number of
+/// replicas.
 const SLAVE_MEMORY: Duration = Duration::from_secs(3600);
-/// Means that too few slaves are in sync.
+/// The value of [`SlaveReplicaSet::in_sync_replicated_offset`] while too few slaves are in sync.
 const NONE: i64 = -1;
 
 /// All connected slaves.
@@ -121,13 +127,15 @@ pub struct SlaveReplicaSet {
     host_count_before_loss: Mutex<(usize, Duration)>,
     /// The highest position that enough slaves have ever reported.
     max_replicated_offset: AtomicU64,
-    /// End of the lease of an asynchronous elected master, in ms on the monotonic clock; else 0.
+    /// When the lease of an asynchronous elected master expires, in ms on the monotonic clock; 0 if
+    /// there is no lease.
     master_lease_until_ms: AtomicU64,
     has_enough_in_sync: AtomicBool,
-    /// Like `max_replicated_offset`, with the slaves that are in sync now, or [`NONE`].
+    /// The position that enough of the current slaves have reported, or [`NONE`]. Unlike
+    /// [`Self::max_replicated_offset`], it can decrease.
     in_sync_replicated_offset: AtomicI64,
-    /// Addresses of slaves that have asked this broker whether it is their master: the address for
-    /// brokers, by the address for clients.
+    /// The broker-facing address of each slave that has asked this broker whether it is its master,
+    /// by the slave's client-facing address.
     internal_by_external_address: Mutex<BTreeMap<String, String>>,
 }
 
@@ -146,8 +154,8 @@ impl SlaveReplicaSet {
         }
     }
 
-    /// Replaces [`Self::evaluate`] in controller mode, see
-    /// [`controller::in_sync::MasterAckAndReadLimits`].
+    /// Sets the replicated position and the master's lease in controller mode, where
+    /// [`Self::evaluate`] is not used. See [`controller::in_sync::MasterAckAndReadLimits`].
     pub fn set_marks(&self, replicated: u64, lease_until: Option<Duration>, has_enough: bool) {
         let until = lease_until.map_or(0, |until| until.as_millis() as u64);
         self.max_replicated_offset
@@ -161,8 +169,8 @@ impl SlaveReplicaSet {
         self.has_enough_in_sync.load(Ordering::Acquire)
     }
 
-    /// Notes the addresses of a slave that has asked this broker. Name servers know only its
-    /// address for clients.
+    /// Records the addresses of a slave that has contacted this broker. Name servers know only its
+    /// client-facing address.
     pub fn record_slave_address(&self, for_clients: &str, for_brokers: &str) {
         let mut callers = self.internal_by_external_address.lock();
         if callers.len() < MAX_CALLERS || callers.contains_key(for_clients) {
@@ -170,8 +178,8 @@ impl SlaveReplicaSet {
         }
     }
 
-    /// The address for brokers of a slave, by its address for clients; `None` if the slave has
-    /// never asked.
+    /// Returns the broker-facing address of the slave with this client-facing address; `None` if
+    /// that slave has never contacted this broker.
     pub fn address_for_brokers(&self, for_clients: &str) -> Option<String> {
         self.internal_by_external_address
             .lock()
@@ -188,16 +196,18 @@ impl SlaveReplicaSet {
     pub fn remove(&self, replica: &Arc<SlaveReplica>) {
         let loss = (self.recent_slave_count(), self.clock.monotonic());
         *self.host_count_before_loss.lock() = loss;
-        self.slaves.lock().retain(|one| !Arc::ptr_eq(one, replica));
+        self.slaves
+            .lock()
+            .retain(|slave| !Arc::ptr_eq(slave, replica));
     }
 
-    /// The number of slaves, with those that have disconnected within an hour. It counts
-    /// hosts, because a slave may connect again before its old connection is closed.
+    /// The number of slaves, including those that have disconnected within the last hour. It counts
+    /// hosts, because a slave may reconnect before its old connection is closed.
     pub fn recent_slave_count(&self) -> usize {
         let hosts = BTreeSet::from_iter(self.slaves().iter().map(|slave| slave.peer.ip())).len();
-        let (before, lost_at) = *self.host_count_before_loss.lock();
+        let (hosts_before_loss, lost_at) = *self.host_count_before_loss.lock();
         if self.clock.monotonic() < lost_at + SLAVE_MEMORY {
-            hosts.max(before)
+            hosts.max(hosts_before_loss)
         } else {
             hosts
         }
@@ -208,24 +218,27 @@ impl SlaveReplicaSet {
         self.slaves.lock().clone()
     }
 
-    /// Computes the result of all reports again. Returns true if the replicated position has moved.
-    pub fn evaluate(&self, end: u64, rule: &InSyncReplicaPolicy) -> bool {
-        let list = self.slaves.lock();
-        let mut acked: smallvec::SmallVec<[u64; 8]> = list
+    /// Recomputes the replicated position from the reports of all slaves. Returns true if it has
+    /// advanced.
+    pub fn evaluate(&self, end: u64, policy: &InSyncReplicaPolicy) -> bool {
+        let slaves = self.slaves.lock();
+        let mut acked: smallvec::SmallVec<[u64; 8]> = slaves
             .iter()
             .map(|replica| replica.acked_offset.load(Ordering::Relaxed))
             .collect();
-        let verdict = evaluate(&mut acked, end, rule);
-        let current = verdict
+        let status = evaluate(&mut acked, end, policy);
+
+        let current_offset = status
             .replicated_offset
             .map_or(NONE, |p| i64::try_from(p).unwrap_or(i64::MAX));
         self.in_sync_replicated_offset
-            .store(current, Ordering::Release);
-        match verdict.replicated_offset {
-            Some(reached) => {
+            .store(current_offset, Ordering::Release);
+
+        match status.replicated_offset {
+            Some(offset) => {
                 self.max_replicated_offset
-                    .fetch_max(reached, Ordering::AcqRel)
-                    < reached
+                    .fetch_max(offset, Ordering::AcqRel)
+                    < offset
             }
             None => false,
         }
@@ -241,7 +254,7 @@ impl SlaveReplicaSet {
         self.max_replicated_offset.load(Ordering::Acquire)
     }
 
-    /// Whether a send that ends here can wait for slaves. Otherwise it is answered
+    /// Whether a send whose record ends at `end` can wait for slaves. Otherwise the response is
     /// SLAVE_NOT_AVAILABLE.
     pub fn may_wait(&self, config: &BrokerConfig, end: u64) -> bool {
         let max_gap = u64::try_from(config.ha_max_gap_not_in_sync).unwrap_or(0);

@@ -1,7 +1,7 @@
 //! Deletes topics and consumer groups, on the master.
 //!
-//! An election can take a deletion back. So the queues of a topic stay until its record is
-//! confirmed. Meanwhile they take no messages, and the topic cannot be created again.
+//! An election can roll a deletion back. So the queues of a topic are kept until the record of its
+//! deletion is confirmed. Meanwhile they accept no messages, and the topic cannot be created again.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,8 @@ use super::{StateLog, StateLogInner};
 pub(super) struct PendingTopicDeletion {
     topic: String,
     deletion_phy_offset: u64,
-    /// `None` while the deletion is left to the next snapshot.
+    /// The end of the deletion's record in the log; `None` while the deletion is deferred to the
+    /// next snapshot.
     pub(super) record_end_phy_offset: Option<u64>,
 }
 
@@ -29,28 +30,32 @@ impl StateLogInner {
 }
 
 impl StateLog {
-    /// Ends a topic with its offsets, request modes and waiting messages. `end_consumption` runs
+    /// Deletes a topic with its offsets, request modes and waiting messages. `end_consumption` runs
     /// when requests no longer find the topic, and before the record is appended. The queues are
-    /// left to [`Self::remove_deleted_queues`].
+    /// removed later, by [`Self::remove_deleted_queues`].
     ///
     /// # Errors
     ///
-    /// If this broker is not the writer, or the log has no room. The topic stays then.
+    /// If this broker is not the writer, or the log has no room. The topic is not deleted then.
     pub(crate) fn delete_topic(
         &self,
         topic: &str,
         end_consumption: impl FnOnce(),
     ) -> Result<(), PutError> {
         let metadata = self.metadata.get().ok_or(PutError::NotLeader)?;
-        // Only loaded queues can be blocked. One that cannot be loaded takes no message either.
+        // Only loaded queues can be blocked. A queue that cannot be loaded accepts no messages
+        // anyway.
         let _ = self.store.load_queues([topic]);
+
         let mut inner = self.inner.lock();
         self.prepare_deletion(&mut inner)?;
         let config = metadata.topics.table().get(topic).map(|t| t.config.clone());
         metadata.topics.delete(topic)?;
         inner.topic_deletions_to_append.extend(config);
         drop(inner);
+
         end_consumption();
+
         let mut inner = self.inner.lock();
         // No message of the old topic may follow the record.
         self.store.set_topic_blocked(topic, true);
@@ -62,17 +67,22 @@ impl StateLog {
         inner
             .topic_deletions_to_append
             .retain(|t| t.topic_name != topic);
+
         if position.is_none() && !self.is_writer() {
-            // The role or the lease has ended meanwhile, so no snapshot will have it.
+            // This broker has lost the master role or its lease meanwhile, so no snapshot will
+            // record the deletion.
             self.unblock(topic);
             self.discard_unlogged();
             return Err(PutError::NotLeader);
         }
+
         if metadata.topics.table().get(topic).is_some() {
-            // The role has ended and begun again meanwhile.
+            // This broker has lost and regained the master role meanwhile, which has restored the
+            // topic.
             let deletion = BTreeMap::from([(topic.to_owned(), None)]);
             metadata.topics.apply_logged(deletion);
         }
+
         let end = self.store.appended_offset();
         let deletion = PendingTopicDeletion {
             topic: topic.to_owned(),
@@ -85,18 +95,18 @@ impl StateLog {
         Ok(())
     }
 
-    /// Deletes a consumer group and its request modes, and its offsets if `offsets` is set.
+    /// Deletes a consumer group and its request modes, and its offsets if `deletes_offsets` is set.
     ///
     /// # Errors
     ///
     /// As [`Self::delete_topic`].
-    pub(crate) fn delete_group(&self, group: &str, offsets: bool) -> Result<(), PutError> {
+    pub(crate) fn delete_group(&self, group: &str, deletes_offsets: bool) -> Result<(), PutError> {
         let metadata = self.metadata.get().ok_or(PutError::NotLeader)?;
         let mut inner = self.inner.lock();
         self.prepare_deletion(&mut inner)?;
-        metadata.groups.delete(group, offsets)?;
+        metadata.groups.delete(group, deletes_offsets)?;
         inner.needs_snapshot |= self.write_rows(&mut inner, Vec::new()).is_err();
-        self.forget_group(group, offsets);
+        self.forget_group(group, deletes_offsets);
         Ok(())
     }
 
@@ -119,32 +129,39 @@ impl StateLog {
     }
 
     pub(super) fn finish_deletions(&self, inner: &mut StateLogInner) -> Result<(), StoreError> {
-        // After a power cut, only the record tells a former master that the queues are gone.
-        let safe_until = self.store.flushed_offset().min(self.store.confirm_offset());
-        let mut result = Ok(());
-        // Checked after the offsets were read: the next master may confirm other records there.
-        if self.is_writer() {
-            inner.pending_deletions.retain(|deletion| {
-                if deletion
-                    .record_end_phy_offset
-                    .is_none_or(|end| end > safe_until)
-                {
-                    self.store.request_flush();
-                    return true;
-                }
-                self.note_deleted_queues(deletion.deletion_phy_offset);
-                if let Err(error) = self.store.delete_topic(&deletion.topic) {
-                    result = Err(error);
-                    return true;
-                }
-                self.unblock(&deletion.topic);
-                false
-            });
+        // Wait for the flush: after a power failure, only the deletion's record tells a former
+        // master that the queues are gone.
+        let durable_position = self.store.flushed_offset().min(self.store.confirm_offset());
+
+        // The role is checked after the watermarks were read, because the next master may confirm
+        // other records at these positions.
+        if !self.is_writer() {
+            return Ok(());
         }
+
+        let mut result = Ok(());
+        inner.pending_deletions.retain(|deletion| {
+            let is_durable = deletion
+                .record_end_phy_offset
+                .is_some_and(|end| end <= durable_position);
+            if !is_durable {
+                self.store.request_flush();
+                return true;
+            }
+
+            self.note_deleted_queues(deletion.deletion_phy_offset);
+            if let Err(error) = self.store.delete_topic(&deletion.topic) {
+                result = Err(error);
+                return true;
+            }
+            self.unblock(&deletion.topic);
+            false
+        });
         result
     }
 
-    /// On a former writer: leaves the pending deletions to the records that its log keeps.
+    /// Drops the pending deletions of a former writer. They take effect only if their records
+    /// survive in the log.
     pub(super) fn abandon_deletions(&self, inner: &mut StateLogInner) {
         for deletion in inner.pending_deletions.drain(..) {
             self.deletion_phy_offset_by_topic

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use runtime::sync::Mutex;
 
-/// Log positions of due messages that another master has stored, while others of their batch still
-/// wait. Whichever member delivers next takes them over, and skips these messages.
+/// The log positions of due messages that have *escaped*: another master has stored them, while
+/// other messages of their batch are still waiting. The member that delivers next takes over these
+/// positions, and skips the messages.
 #[derive(Debug, Default)]
 pub struct EscapedDueMessagePhyOffsets(Mutex<BTreeSet<u64>>);
 
 impl EscapedDueMessagePhyOffsets {
-    /// All of them, in ascending order.
+    /// All positions, in ascending order.
     pub fn to_vec(&self) -> Vec<u64> {
         self.0.lock().iter().copied().collect()
     }
@@ -20,30 +21,32 @@ impl EscapedDueMessagePhyOffsets {
         self.0.lock().extend(positions);
     }
 
-    /// Removes and returns all of them.
+    /// Removes and returns all positions.
     pub fn take(&self) -> BTreeSet<u64> {
         std::mem::take(&mut self.0.lock())
     }
 
     /// Calls `send` with the indices of the messages of a batch that have not escaped yet, and
-    /// returns the first error among its outcomes. Without one, the batch is forgotten.
-    /// `missing_outcome` gives the error of a message for which `send` returns nothing.
+    /// returns the first error among its outcomes. If all succeed, the batch is forgotten.
+    /// `missing_outcome` gives the error of a message for which `send` returns no outcome.
     pub(crate) fn send_rest<E>(
         &self,
         batch: &[u64],
         missing_outcome: impl Fn() -> E,
         send: impl FnOnce(&[usize]) -> Vec<Result<(), E>>,
     ) -> Result<(), E> {
-        let is_unsent = |at: &usize| !self.0.lock().contains(&batch[*at]);
+        let is_unsent = |index: &usize| !self.0.lock().contains(&batch[*index]);
         let unsent = Vec::from_iter((0..batch.len()).filter(is_unsent));
         let missing = std::iter::repeat_with(|| Err(missing_outcome()));
         let outcomes = send(&unsent).into_iter().chain(missing);
+
         let mut escaped = self.0.lock();
         let mut result = Ok(());
-        for (at, outcome) in unsent.into_iter().zip(outcomes) {
-            escaped.extend(outcome.is_ok().then_some(batch[at]));
+        for (index, outcome) in unsent.into_iter().zip(outcomes) {
+            escaped.extend(outcome.is_ok().then_some(batch[index]));
             result = result.and(outcome);
         }
+
         if result.is_ok() {
             for position in batch {
                 escaped.remove(position);

@@ -1,8 +1,9 @@
-//! Finds the due messages of a batch whose end is lost.
+//! Finds out which due messages were delivered by a batch whose end is lost.
 //!
-//! Outside of a dledger group an append is not atomic: a power cut, or the loss of a master, can
-//! end the log between two of its records. So a batch begins with a record that lists where its
-//! messages have waited, and ends with the progress. The next master skips those that are there.
+//! Outside of a dledger group an append is not atomic: a power failure, or the loss of a master,
+//! can end the log between two of its records. So a batch begins with an *intent* record that lists
+//! the positions of its waiting messages, and ends with the progress. The next master skips the
+//! messages whose copies are in the log.
 
 use protocol::message::MessageRecordView;
 use store::{MessageStore, ReadError};
@@ -11,12 +12,13 @@ use store::{MessageStore, ReadError};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DelayedDeliveryIntentRecord {
     pub(super) phy_offset: u64,
-    /// Where the waiting messages are whose copies follow, in the same order.
+    /// The log positions of the waiting messages whose copies follow this record, in the same
+    /// order.
     pub(super) source_phy_offsets: Vec<u64>,
 }
 
 impl DelayedDeliveryIntentRecord {
-    /// Those of the sources whose copies are in the log.
+    /// The prefix of [`Self::source_phy_offsets`] whose copies are in the log.
     pub(super) fn delivered(&self, store: &MessageStore) -> Result<&[u64], ReadError> {
         let Some(intent) = store.record_at_known(self.phy_offset)? else {
             return Ok(&[]);
@@ -24,34 +26,44 @@ impl DelayedDeliveryIntentRecord {
         let Ok(appended_ms) = MessageRecordView::parse(&intent).map(|r| r.store_timestamp) else {
             return Ok(&[]);
         };
+
         let mut position = self.phy_offset + intent.len() as u64;
         let mut count = 0;
-        for source in &self.source_phy_offsets {
+        for source_position in &self.source_phy_offsets {
             let mut copy = store.record_at_known(position)?;
             if copy.is_none() {
                 // The rest of the segment may be padding.
                 position = position.next_multiple_of(store.segment_size());
                 copy = store.record_at_known(position)?;
             }
-            let (Some(copy), Some(source)) = (copy, store.record_at_known(*source)?) else {
+
+            let (Some(copy), Some(source)) = (copy, store.record_at_known(*source_position)?)
+            else {
                 break;
             };
             position += copy.len() as u64;
-            // An earlier master may have appended other messages behind the cut.
-            let parsed = MessageRecordView::parse(&copy).ok();
-            let is_copy = parsed
-                .zip(MessageRecordView::parse(&source).ok())
-                .is_some_and(|(copy, source)| {
-                    copy.store_timestamp == appended_ms
-                        && copy.born_timestamp == source.born_timestamp
-                        && copy.born_host == source.born_host
-                        && copy.body == source.body
-                });
-            if !is_copy {
+
+            // The batch may have been cut off here, and an earlier master may have appended other
+            // messages after the cut.
+            if !is_copy_of(&copy, &source, appended_ms) {
                 break;
             }
             count += 1;
         }
         Ok(&self.source_phy_offsets[..count])
     }
+}
+
+/// Whether the record `copy` was stored at `appended_ms` and has the same message as `source`.
+fn is_copy_of(copy: &[u8], source: &[u8], appended_ms: i64) -> bool {
+    let (Ok(copy), Ok(source)) = (
+        MessageRecordView::parse(copy),
+        MessageRecordView::parse(source),
+    ) else {
+        return false;
+    };
+    copy.store_timestamp == appended_ms
+        && copy.born_timestamp == source.born_timestamp
+        && copy.born_host == source.born_host
+        && copy.body == source.body
 }

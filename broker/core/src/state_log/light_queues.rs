@@ -8,7 +8,8 @@ use super::record::{
 };
 use super::{StateLog, StateLogInner};
 
-/// Limit of the names in one record of a removal. They are a property, which has 32 KiB at most.
+/// Maximum total size of the queue names in one removal record. They are stored in a message
+/// property, which is limited to 32 KiB.
 const MAX_REMOVED_BYTES: usize = 16 * 1024;
 
 impl StateLog {
@@ -16,14 +17,15 @@ impl StateLog {
     pub(super) fn snapshot_light_queues(
         &self,
         inner: &StateLogInner,
-        out: &mut StateLogRecordEncoder,
+        encoder: &mut StateLogRecordEncoder,
     ) {
         self.offsets.visit_idle(|group, page| {
-            out.extend(OffsetsByLightQueueName::chunks(&page).map(|offsets| {
+            encoder.extend(OffsetsByLightQueueName::chunks(&page).map(|offsets| {
                 let group = group.to_owned();
                 StateLogRow::OffsetsByLightQueueName { group, offsets }
             }));
         });
+
         for parent in self.store.light_queue_parents() {
             for page in self.store.light_queue_pages(&parent) {
                 let ends: Vec<_> = page
@@ -32,14 +34,16 @@ impl StateLog {
                     .filter(|(queue, _)| !inner.is_being_deleted(queue))
                     .map(|(queue, info)| (queue, info.next_append_offset))
                     .collect();
-                out.extend(OffsetsByLightQueueName::chunks(&ends).map(StateLogRow::LightQueueEnds));
+                encoder.extend(
+                    OffsetsByLightQueueName::chunks(&ends).map(StateLogRow::LightQueueEnds),
+                );
             }
         }
     }
 
-    /// Appends the removal of the first of these lite queues: as many as fit into one record. Each
-    /// comes with the offset at which it ends. When the record is confirmed, call
-    /// [`Self::forget_lite_queues`].
+    /// Appends a record that removes the first of these lite queues, as many as fit into one
+    /// record. Each queue is given as its name and its end offset. When the record is confirmed,
+    /// call [`Self::forget_lite_queues`].
     ///
     /// # Errors
     ///
@@ -50,11 +54,12 @@ impl StateLog {
     ) -> Result<PendingLightQueueRemoval, PutError> {
         let limit = MAX_REMOVED_BYTES.min(self.record_limit());
         let mut bytes = 0;
-        let fitting = queues.iter().take_while(|(queue, _)| {
+        let fitting_queues = queues.iter().take_while(|(queue, _)| {
             bytes += queue.len() + 1;
             bytes <= limit.max(queue.len() + 1)
         });
-        let queues = &queues[..fitting.count()];
+        let queues = &queues[..fitting_queues.count()];
+
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
         let removal = self.with_record(StateLogRecordKind::Changes, record::NO_ROWS, |record| {
@@ -66,11 +71,13 @@ impl StateLog {
 
     /// On a new master: lets a lite queue without messages continue at a consumer's offset.
     ///
-    /// The former master may have removed the queue, but not yet its offsets. Setting these back
-    /// would reach the log later than the next messages, and after another crash they would skip
-    /// those. The queue expires again, and its offsets with it.
+    /// The former master may have removed the queue, but not yet its consumer offsets. If the
+    /// offsets were reset instead, the reset would reach the log after the next messages, and after
+    /// another crash the old offsets would skip those messages. The queue later expires again,
+    /// together with its offsets.
     pub(crate) fn continue_lite_queue(&self, queue: &str, offset: i64) {
-        // A client can commit any number, but no queue has had more messages than the log bytes.
+        // A client can commit any number, but a queue cannot have had more messages than the log
+        // has had bytes.
         let is_possible =
             u64::try_from(offset).is_ok_and(|n| 0 < n && n <= self.store.appended_offset());
         if is_possible
@@ -81,19 +88,21 @@ impl StateLog {
         }
     }
 
-    /// Removes the consumer offsets of removed queues, and logs that. Only afterwards may their
-    /// offsets begin at 0 again, so that no prefix of the log has a new message and an old offset.
+    /// Removes the consumer offsets of removed queues, and appends that change to the log. Only
+    /// afterwards may these queues restart at offset 0, so that no prefix of the log has both a new
+    /// message and an old consumer offset.
     ///
     /// # Errors
     ///
     /// As [`Self::flush`]. Call it again later.
-    pub fn forget_lite_queues(&self, gone: &[&str]) -> Result<(), PutError> {
+    pub fn forget_lite_queues(&self, removed_queues: &[&str]) -> Result<(), PutError> {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
-        self.offsets.remove_lite_queues(gone);
+        self.offsets.remove_lite_queues(removed_queues);
         self.write_changes(&mut inner)?;
+
         // Otherwise the ends in the last snapshot would bring the queues back, without messages.
-        let ends = Vec::from_iter(gone.iter().map(|queue| (queue, 0)));
+        let ends = Vec::from_iter(removed_queues.iter().map(|queue| (queue, 0)));
         let rows = OffsetsByLightQueueName::chunks(&ends).map(StateLogRow::LightQueueEnds);
         self.write_rows(&mut inner, rows.collect()).map(drop)
     }

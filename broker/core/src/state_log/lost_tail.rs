@@ -17,7 +17,8 @@ impl StateLog {
         let now = self.clock.monotonic();
         self.forks.cross(consumer, fork, now, self.is_writer());
 
-        // The consumer would be sent back by a replica that does not know this yet.
+        // A replica that does not have this change yet would rewind the consumer, so log it at
+        // once.
         self.signal.wake();
     }
 
@@ -53,9 +54,10 @@ impl StateLog {
         }
     }
 
-    /// Records where each queue ends, before the new master takes its first message.
+    /// Creates a fork, which records where each queue ends, before the new master accepts its first
+    /// message.
     pub(super) fn fork_log(&self, inner: &mut StateLogInner) {
-        // The suspicion ends with a record after this position.
+        // The store suspects a lost tail until a state record after this position is confirmed.
         self.store.mark_lost_tail();
         let id = ForkId {
             position: self.store.appended_offset(),
@@ -94,15 +96,17 @@ impl StateLog {
         }
     }
 
-    /// An empty log gets no record for a fork alone: a slave keeps its copy while its master's log is
-    /// empty, in case that is a mistake.
+    /// Whether there are changes of forks to append.
+    ///
+    /// An empty log gets no record for a fork alone: a slave keeps its copy while its master's log
+    /// is empty, in case the master's log was emptied by mistake.
     pub(super) fn must_log_forks(&self) -> bool {
         self.forks.has_unlogged() && self.store.appended_offset() > self.store.min_phy_offset()
     }
 
-    /// Ends the store's suspicion once a master has confirmed a state record after the suspected
-    /// loss. That master has either recorded a fork, or has had the whole log. A slave with a fixed
-    /// role must not call this, because it may lack the tail at any time.
+    /// Clears the store's suspicion of a lost tail once a master has confirmed a state record after
+    /// the suspected loss. That master has either recorded a fork, or has had the whole log. A
+    /// slave with a fixed role must not call this, because it may lack the tail at any time.
     pub fn settle_lost_tail(&self) {
         let _inner = self.inner.lock();
         let Some(log_end) = self.store.lost_tail() else {

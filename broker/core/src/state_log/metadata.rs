@@ -1,8 +1,9 @@
-//! Topics, consumer groups and users on their way into the state log, and out of it.
+//! Converts topics, consumer groups and users to rows of the state log, and applies such rows.
 //!
-//! Topics and groups follow from the log like offsets. Users do not: a slave that copies an old
-//! part of the log would accept revoked passwords again. So a slave asks its master for them, and a
-//! broker takes those of the log only when it has caught up and they are newer than its own.
+//! Topics and groups are derived from the log, like offsets. Users are not: a slave that replicates
+//! an old part of the log would accept revoked passwords again. So a slave requests the users from
+//! its master, and a broker adopts the users in the log only when it has caught up and they are
+//! newer than its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,18 +26,18 @@ pub struct StateLogMetadataManagers {
     pub topics: Arc<TopicConfigManager>,
     pub groups: Arc<SubscriptionGroupManager>,
     pub users: Arc<AclUserManager>,
-    /// The changes of these three.
+    /// The changes of the three tables that are not in the log yet.
     pub changes_pending_state_log: Arc<UnloggedMetadataChanges>,
-    /// Without it, users are not logged.
+    /// Encrypts users for the log. Without a cipher, users are not logged.
     pub user_cipher: Option<AclUserRecordCipher>,
-    /// Only decrypts, while the brokers' password changes.
+    /// A second cipher that is used only to decrypt, while the brokers' credentials are rotated.
     pub alternate_user_cipher: Option<AclUserRecordCipher>,
 }
 
-/// The users of the newest snapshot and of the changes behind it.
+/// The users that result from the newest snapshot and the changes after it.
 #[derive(Default)]
 pub(super) struct ReplayedAclUserTable {
-    /// Rows that are not a part of `users` yet.
+    /// Rows that have not been decrypted and merged into `users` yet.
     pub(super) encrypted_rows: Vec<String>,
     version: Option<DataVersion>,
     users: BTreeMap<String, AclUser>,
@@ -45,7 +46,7 @@ pub(super) struct ReplayedAclUserTable {
 }
 
 impl StateLogMetadataManagers {
-    /// Rows of about `limit` bytes for these changes.
+    /// Converts these changes into rows of about `limit` bytes each.
     pub(super) fn change_rows(&self, changes: Vec<MetadataChange>, limit: u64) -> Vec<StateLogRow> {
         let mut rows = Vec::new();
         for change in changes {
@@ -68,7 +69,8 @@ impl StateLogMetadataManagers {
         rows
     }
 
-    /// Rows of about `limit` bytes for all three tables. They include the unlogged changes.
+    /// Converts all three tables, including their unlogged changes, into rows of about `limit`
+    /// bytes each.
     pub(super) fn snapshot_rows(&self, limit: u64) -> Vec<StateLogRow> {
         let mut tables = vec![
             MetadataChange::Topics(self.topics.rows()),
@@ -92,11 +94,12 @@ impl StateLogMetadataManagers {
         self.groups.apply_logged(changes.groups);
     }
 
-    /// Replaces topics and groups by the result of a snapshot and the changes behind it.
+    /// Replaces topics and groups by the result of a snapshot and the changes after it.
     pub(super) fn replace(&self, mut changes: MergedMetadataChanges) {
         self.remove_unusable_topics(&mut changes.topics);
         let topics = Vec::from_iter(changes.topics.into_values().flatten());
         let groups = Vec::from_iter(changes.groups.into_values().flatten());
+
         // An equal table keeps its version, so that it is neither saved nor registered again.
         if self.topics.rows() != topics {
             self.topics.replace(topics);
@@ -104,25 +107,32 @@ impl StateLogMetadataManagers {
         if self.groups.rows() != groups {
             self.groups.replace(groups);
         }
+
         self.changes_pending_state_log
             .remove_first(self.changes_pending_state_log.len());
     }
 
-    /// Each broker makes its system topics from its configuration, and a name becomes a directory.
+    /// Removes system topics, which each broker derives from its own configuration, and topics with
+    /// invalid names, because a topic's name becomes a directory name.
     fn remove_unusable_topics(&self, topics: &mut BTreeMap<String, Option<TopicConfig>>) {
         let system = self.topics.system_topics();
         topics.retain(|name, _| !system.contains(name) && validate_name(name).is_ok());
     }
 
-    /// Takes the users of the log if they are newer than the table. Returns whether the log then
-    /// has what this broker would write into a snapshot.
+    /// Adopts the users in the log if they are newer than the table. Returns whether the log then
+    /// has the same users that this broker would write into a snapshot.
     pub(super) fn merge_users(&self, logged: &mut ReplayedAclUserTable) -> bool {
         for row in std::mem::take(&mut logged.encrypted_rows) {
             self.decrypt_users(&row, logged);
         }
-        let Some(data_version) = logged.version.filter(|_| !logged.has_unreadable_rows) else {
-            return self.user_cipher.is_none() && !logged.has_unreadable_rows;
+
+        if logged.has_unreadable_rows {
+            return false;
+        }
+        let Some(data_version) = logged.version else {
+            return self.user_cipher.is_none();
         };
+
         let table = AclUserTableSnapshot {
             data_version,
             users: logged.users.values().cloned().collect(),
@@ -131,17 +141,21 @@ impl StateLogMetadataManagers {
         !logged.has_rows_of_other_cipher_key && self.users.snapshot() == table
     }
 
+    /// Decrypts a row with either cipher, and merges its changes into `logged`.
     fn decrypt_users(&self, row: &str, logged: &mut ReplayedAclUserTable) {
-        let open = |cipher: &Option<AclUserRecordCipher>| cipher.as_ref()?.open(row);
-        let opened = open(&self.user_cipher);
-        logged.has_rows_of_other_cipher_key |= opened.is_none();
-        let Some(changes) = opened.or_else(|| open(&self.alternate_user_cipher)) else {
-            if !std::mem::replace(&mut logged.has_unreadable_rows, true) {
+        let decrypt = |cipher: &Option<AclUserRecordCipher>| cipher.as_ref()?.open(row);
+        let decrypted = decrypt(&self.user_cipher);
+        logged.has_rows_of_other_cipher_key |= decrypted.is_none();
+        let Some(changes) = decrypted.or_else(|| decrypt(&self.alternate_user_cipher)) else {
+            if !logged.has_unreadable_rows {
+                logged.has_unreadable_rows = true;
                 tracing::info!("the users in the log were encrypted with other credentials");
             }
             return;
         };
-        // A snapshot may include changes that are appended behind it.
+
+        // A snapshot may already include changes that are appended after it, so older versions are
+        // skipped.
         if logged
             .version
             .is_none_or(|v| v.counter <= changes.version.counter)
@@ -156,20 +170,20 @@ impl StateLogMetadataManagers {
     }
 }
 
-/// Splits rows into lists of about `limit` bytes. There is always one, because the version of an
-/// empty table of users counts, too.
+/// Splits rows into lists of about `limit` bytes. Returns at least one list, because the version of
+/// an empty user table has to be logged, too.
 fn chunks<T: Serialize>(rows: Vec<T>, limit: u64) -> impl Iterator<Item = Vec<T>> {
-    let mut full = Vec::new();
-    let mut last = Vec::new();
+    let mut full_chunks = Vec::new();
+    let mut current_chunk = Vec::new();
     let mut bytes = 0;
     for row in rows {
         let size = json_size(&row);
         if bytes > 0 && bytes + size > limit {
-            full.push(std::mem::take(&mut last));
+            full_chunks.push(std::mem::take(&mut current_chunk));
             bytes = 0;
         }
         bytes += size;
-        last.push(row);
+        current_chunk.push(row);
     }
-    full.into_iter().chain([last])
+    full_chunks.into_iter().chain([current_chunk])
 }

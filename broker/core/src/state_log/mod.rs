@@ -2,15 +2,15 @@
 //! progress of delayed messages, deletions, queue ends and forks, as messages of the system topic
 //! [`STATE_TOPIC`] (`docs/adr/0008-state-in-the-log.md`).
 //!
-//! The master changes its tables in memory and appends what has changed. So a value lies behind
-//! everything that it depends on, and every prefix of the log has a consistent state. Everybody
-//! else runs [`StateLog::catch_up`]: a master that starts, a slave, a follower, an empty volume and
-//! a restored backup. It reads the newest snapshot and the records behind it. Retention never
-//! passes that snapshot.
+//! The master, the *writer*, changes its tables in memory and appends what has changed. So a value
+//! is logged after everything that it depends on, and every prefix of the log has a consistent
+//! state. Every other broker runs [`StateLog::catch_up`]: a master that starts, a slave, a
+//! follower, and a broker with an empty volume or a restored backup. That function reads the newest
+//! snapshot and the records after it. Retention never deletes that snapshot.
 //!
-//! The state is *detached* while it does not follow from the log: before the first snapshot, after
+//! The state is *detached* while it is not derived from the log: before the first snapshot, after
 //! another program has written one of the JSON files, while a slave copies it from a master that
-//! does not log it, and while a slave acts for its master. The next snapshot ends this.
+//! does not log it, and while a slave acts for its master. The next snapshot attaches it again.
 
 mod deletion;
 mod escaped;
@@ -52,13 +52,14 @@ use crate::service::ServiceWakeupSignal;
 
 /// Value of [`StateLog::master_lease_until_ms`] without a lease.
 const NO_LEASE: u64 = u64::MAX;
-/// Limit of the wait until a snapshot or a deletion is on disk.
+/// Timeout for flushing a snapshot or a deletion to disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the progress of delayed messages that was read from the log.
 pub type DelayProgressReplayCallback = Box<dyn Fn(&DelayLevelAndTimerProgress) + Send + Sync>;
 
-/// See the description of this module. Its functions may block, unless they say otherwise.
+/// Writes the broker's state to the log on the master, and applies it on all other brokers; see the
+/// module documentation. Its functions may block, unless they say otherwise.
 pub struct StateLog {
     store: Arc<MessageStore>,
     offsets: Arc<ConsumerOffsetManager>,
@@ -69,26 +70,28 @@ pub struct StateLog {
     inner: Mutex<StateLogInner>,
     /// The position of each topic's last deletion, while the log has records before it.
     deletion_phy_offset_by_topic: RwLock<HashMap<String, u64>>,
-    /// Positions of waiting messages that a batch without an end has delivered, while they are in
-    /// the log.
+    /// Positions of waiting messages that an interrupted batch has already delivered. They are kept
+    /// for as long as the messages are in the log.
     delivered_delayed_phy_offsets: RwLock<BTreeSet<u64>>,
     escaped_due_messages: EscapedDueMessagePhyOffsets,
     /// See [`Self::read_phy_offset`].
     applied_phy_offset: AtomicU64,
     /// A position in the last record with a deletion or a reset, or in a later snapshot.
     last_delete_or_reset_phy_offset: AtomicU64,
-    /// One more than the position of the last deletion for which queues were removed; else 0.
+    /// One more than the position of the last deletion for which queues were removed; 0 if there is
+    /// none.
     queues_deleted_below_phy_offset: AtomicU64,
     is_writer: AtomicBool,
     is_state_derived_from_log: AtomicBool,
-    /// The tables may contain changes that the log does not have.
+    /// Whether the tables must be reloaded, because they may contain changes that the log does not
+    /// have.
     must_reload: AtomicBool,
-    /// On the monotonic clock, see [`Self::renew_lease`].
+    /// When the writer's lease expires, in ms on the monotonic clock. See [`Self::renew_lease`].
     master_lease_until_ms: AtomicU64,
     delay_progress_listener: OnceLock<DelayProgressReplayCallback>,
     signal: Arc<ServiceWakeupSignal>,
     metadata: OnceLock<StateLogMetadataManagers>,
-    /// Empty with fixed roles.
+    /// The locks of ordered consumers. They are not a part of the state with fixed roles.
     locks: OnceLock<Arc<RebalanceLockManager>>,
     lite_subscriptions: Arc<LiteSubscriptionTable>,
     forks: ForkTable,
@@ -100,30 +103,33 @@ struct StateLogInner {
     next_queue_offset: i64,
     /// [`MessageStore::truncation_count`] when records were last applied.
     seen_log_truncation_count: u64,
-    /// The next snapshot that is loaded must also repeat the deletions that are known.
+    /// Whether the next snapshot that is loaded must also reapply the topic deletions that were
+    /// applied before.
     must_replay_topic_deletions: bool,
     /// The part of the log from the first to the last record of the newest snapshot; `None` while
     /// the state is detached.
     snapshot_phy_range: Option<Range<u64>>,
-    /// [`StateLog::detach`] has detached the state, and not only files that were as new as the log.
+    /// Whether the state was detached by [`StateLog::detach`], rather than merely loaded from files
+    /// that were as new as the log.
     is_explicitly_detached: bool,
     /// Position of the newest snapshot that is known to be confirmed and on disk.
     durable_snapshot_phy_offset: u64,
     snapshot_bytes: u64,
     bytes_since_snapshot: u64,
-    /// The tables have a change that only a snapshot can bring into the log.
+    /// Whether the tables have a change that only a snapshot can bring into the log.
     needs_snapshot: bool,
     delay_progress: DelayLevelAndTimerProgress,
     /// The part of `delay_progress` that is in the log.
     logged_delay_progress: DelayLevelAndTimerProgress,
     /// The last applied record, if it begins a batch of due messages.
     unfinished_delivery_intent: Option<DelayedDeliveryIntentRecord>,
-    /// Empty on the writer.
+    /// The users that were read from the log. Empty on the writer.
     users: ReplayedAclUserTable,
-    /// End of the last appended record with topics, groups or users; `None` if changes were taken
-    /// back instead.
+    /// End of the last appended record with topics, groups or users; `None` if such changes were
+    /// rolled back instead.
     metadata_end_phy_offset: Option<u64>,
-    /// Topics that have left the table. Snapshots have them until the log has their deletion.
+    /// Topics that were removed from the table. Snapshots still include them until their deletion
+    /// is in the log.
     topic_deletions_to_append: Vec<TopicConfig>,
     pending_deletions: Vec<PendingTopicDeletion>,
 }
@@ -204,7 +210,7 @@ impl StateLog {
         &self.lite_subscriptions
     }
 
-    /// Wakes the service that calls [`Self::tick`].
+    /// The signal that wakes the service that calls [`Self::tick`].
     pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
@@ -214,7 +220,7 @@ impl StateLog {
         self.metadata.get().is_some_and(|m| m.user_cipher.is_some())
     }
 
-    /// Whether the state follows from the log. Does not block.
+    /// Whether the state is derived from the log, rather than detached. Does not block.
     pub fn is_attached(&self) -> bool {
         self.is_state_derived_from_log.load(Ordering::Acquire)
     }
@@ -227,10 +233,10 @@ impl StateLog {
     /// Whether the record at this position belongs to a topic that was deleted since, even if there
     /// is a new topic of this name. Does not block.
     pub fn is_deleted(&self, topic: &str, position: i64) -> bool {
-        let deleted = self.deletion_phy_offset_by_topic.read();
-        deleted
+        let deletions = self.deletion_phy_offset_by_topic.read();
+        deletions
             .get(topic)
-            .is_some_and(|at| position.unsigned_abs() < *at)
+            .is_some_and(|deleted_at| position.unsigned_abs() < *deleted_at)
     }
 
     /// Whether [`Self::is_deleted`] is true for any record. Does not block.
@@ -238,13 +244,14 @@ impl StateLog {
         !self.deletion_phy_offset_by_topic.read().is_empty()
     }
 
-    /// Whether queues were removed for a deletion at this position or behind it. If the log is cut
-    /// there, the topic exists again, but only a new copy of the log fills its queues.
+    /// Whether queues were removed for a deletion at or after this position. If the log is
+    /// truncated there, the topic exists again, but only copying the whole log again refills its
+    /// queues.
     pub fn has_deleted_queues_from(&self, position: u64) -> bool {
         self.queues_deleted_below_phy_offset.load(Ordering::Acquire) > position
     }
 
-    /// Call this when the log has been emptied.
+    /// Resets [`Self::has_deleted_queues_from`]. Call this when the log has been emptied.
     pub fn forget_deleted_queues(&self) {
         self.queues_deleted_below_phy_offset
             .store(0, Ordering::Release);
@@ -263,13 +270,15 @@ impl StateLog {
             .contains(&position.unsigned_abs())
     }
 
-    /// [`Self::begin_writing`] brings these into the log as [delivered](Self::is_delivered).
+    /// The due messages that another master has stored. [`Self::begin_writing`] brings them into
+    /// the log as [delivered](Self::is_delivered).
     pub fn escaped(&self) -> &EscapedDueMessagePhyOffsets {
         &self.escaped_due_messages
     }
 
-    /// On a slave: the offsets that were committed here have met all deletions and resets below
-    /// this position. The slave names it when it hands them back. Does not block.
+    /// On a slave, the log position below which all deletions and resets have been applied to the
+    /// offsets that were committed to this slave. The slave sends it along when it hands those
+    /// offsets back to its master. Does not block.
     pub fn read_phy_offset(&self) -> u64 {
         self.applied_phy_offset.load(Ordering::Acquire)
     }
@@ -281,10 +290,11 @@ impl StateLog {
             && read_position <= self.last_delete_or_reset_phy_offset.load(Ordering::Acquire)
     }
 
-    /// The queue offset behind the last visible record.
+    /// The queue offset after the last visible state record.
     pub fn end_offset(&self) -> i64 {
         let mut end = self.store.max_offset(STATE_TOPIC, 0);
-        // A record is in its queue a moment before it is visible. Its entry is in memory then.
+        // A record is in its queue a moment before it becomes visible. Its queue entry is still in
+        // memory then.
         let is_hidden =
             |last: &StateLogConsumeQueueEntry| !self.store.is_visible(last.phy_offset, last.size);
         while self
@@ -297,68 +307,25 @@ impl StateLog {
     }
 
     /// Applies the rest of the log and makes this broker the writer. In between, `prepare` corrects
-    /// the tables and returns the progress with which delivery continues. If a read fails, so does
-    /// the store.
+    /// the tables and returns the progress from which delivery continues. If a read fails, the
+    /// store is poisoned.
     pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayLevelAndTimerProgress) {
         let mut inner = self.inner.lock();
-        // A detached state has passed over changes that may be newer.
-        self.must_reload
-            .fetch_or(inner.snapshot_phy_range.is_none(), Ordering::AcqRel);
-        // A master that continued with an older state would overwrite what was acknowledged.
-        let fail = || {
-            self.store
-                .poison(StateLogRecordError::Unreadable.to_string())
-        };
-        let catch_up = || {
-            self.catch_up_or_detach(&mut inner)
-                .then_some(())
-                .ok_or(StateLogRecordError::Unreadable)
-        };
-        if self
-            .store
-            .read_despite_descriptor_shortage(catch_up)
-            .is_err()
-        {
-            fail();
-        }
-        // A leader that was only thought to be deposed has records that are not committed yet.
-        let appended = self.store.cached_end_offset(STATE_TOPIC, 0);
-        inner.needs_snapshot |= appended.is_some_and(|end| end != self.end_offset());
-        self.offsets.set_role(true);
-        if let Some(metadata) = self.metadata.get() {
-            let has_users = metadata.merge_users(&mut std::mem::take(&mut inner.users));
-            inner.needs_snapshot |= !has_users && inner.snapshot_phy_range.is_some();
-            inner.metadata_end_phy_offset = Some(0);
-            metadata.users.begin_term(self.clock.now_ms());
-            metadata.users.warn_of_missing_passwords();
-            metadata.changes_pending_state_log.set_role(true);
-        }
-        if let Some(locks) = self.locks.get() {
-            locks.begin_logging(self.clock.monotonic());
-        }
-        let open_delivery = inner.unfinished_delivery_intent.take();
-        if inner.snapshot_phy_range.is_none() {
-            inner.delay_progress = DelayLevelAndTimerProgress::default();
-            inner.logged_delay_progress = DelayLevelAndTimerProgress::default();
-            self.delivered_delayed_phy_offsets.write().clear();
-        } else if let Some(intent) = open_delivery {
-            let read_delivered = || intent.delivered(&self.store);
-            match self.store.read_despite_descriptor_shortage(read_delivered) {
-                Ok(delivered) => self.delivered_delayed_phy_offsets.write().extend(delivered),
-                Err(_) => fail(),
-            }
-            inner.needs_snapshot = true;
-        }
-        let escaped = self.escaped_due_messages.take();
-        if !escaped.is_empty() {
-            self.delivered_delayed_phy_offsets.write().extend(escaped);
-            inner.needs_snapshot = true;
-        }
+        self.catch_up_before_writing(&mut inner);
+
+        // A leader that was wrongly believed to be deposed has records that are not committed yet.
+        let appended_end = self.store.cached_end_offset(STATE_TOPIC, 0);
+        inner.needs_snapshot |= appended_end.is_some_and(|end| end != self.end_offset());
+
+        self.begin_logging_changes(&mut inner);
+        self.recover_delivered_messages(&mut inner);
+
         inner.delay_progress.merge(&prepare());
         if inner.snapshot_phy_range.is_none() {
-            // This alone is no reason for the first snapshot.
+            // The progress of timers alone must not trigger the first snapshot.
             inner.logged_delay_progress.timers = inner.delay_progress.timers;
         }
+
         self.master_lease_until_ms
             .store(NO_LEASE, Ordering::Release);
         self.is_writer.store(true, Ordering::Release);
@@ -368,8 +335,78 @@ impl StateLog {
         }
     }
 
-    /// Ends the writing. The next [`Self::catch_up`] takes back what the log does not have. Does
-    /// not block.
+    /// Applies the rest of the log on a broker that is about to become the writer.
+    fn catch_up_before_writing(&self, inner: &mut StateLogInner) {
+        // A detached state has skipped changes that may be newer.
+        self.must_reload
+            .fetch_or(inner.snapshot_phy_range.is_none(), Ordering::AcqRel);
+
+        let catch_up = || {
+            self.catch_up_or_detach(inner)
+                .then_some(())
+                .ok_or(StateLogRecordError::Unreadable)
+        };
+        if self
+            .store
+            .read_despite_descriptor_shortage(catch_up)
+            .is_err()
+        {
+            self.poison_unreadable_store();
+        }
+    }
+
+    /// Makes the tables of offsets, metadata and locks collect their changes for the log.
+    fn begin_logging_changes(&self, inner: &mut StateLogInner) {
+        self.offsets.set_role(true);
+
+        if let Some(metadata) = self.metadata.get() {
+            let are_users_logged = metadata.merge_users(&mut std::mem::take(&mut inner.users));
+            inner.needs_snapshot |= !are_users_logged && inner.snapshot_phy_range.is_some();
+            inner.metadata_end_phy_offset = Some(0);
+            metadata.users.begin_term(self.clock.now_ms());
+            metadata.users.warn_of_missing_passwords();
+            metadata.changes_pending_state_log.set_role(true);
+        }
+
+        if let Some(locks) = self.locks.get() {
+            locks.begin_logging(self.clock.monotonic());
+        }
+    }
+
+    /// Finds the due messages that are delivered although the logged progress does not include
+    /// them: those of an interrupted batch, and those that have escaped to another master. A detached
+    /// state first discards the progress that was read from the log.
+    fn recover_delivered_messages(&self, inner: &mut StateLogInner) {
+        let unfinished_intent = inner.unfinished_delivery_intent.take();
+        if inner.snapshot_phy_range.is_none() {
+            inner.delay_progress = DelayLevelAndTimerProgress::default();
+            inner.logged_delay_progress = DelayLevelAndTimerProgress::default();
+            self.delivered_delayed_phy_offsets.write().clear();
+        } else if let Some(intent) = unfinished_intent {
+            let read_delivered = || intent.delivered(&self.store);
+            match self.store.read_despite_descriptor_shortage(read_delivered) {
+                Ok(delivered) => self.delivered_delayed_phy_offsets.write().extend(delivered),
+                Err(_) => self.poison_unreadable_store(),
+            }
+            inner.needs_snapshot = true;
+        }
+
+        let escaped = self.escaped_due_messages.take();
+        if !escaped.is_empty() {
+            self.delivered_delayed_phy_offsets.write().extend(escaped);
+            inner.needs_snapshot = true;
+        }
+    }
+
+    /// Poisons the store after a failed read, because a master that continued with an older state
+    /// would overwrite acknowledged changes.
+    fn poison_unreadable_store(&self) {
+        self.store
+            .poison(StateLogRecordError::Unreadable.to_string());
+    }
+
+    /// Stops being the writer. The next [`Self::catch_up`] rolls back the changes that are not in
+    /// the log. Does not block.
     pub fn end_writing(&self) {
         if self.is_writer.load(Ordering::Acquire) {
             self.offsets.set_role(false);
@@ -385,28 +422,29 @@ impl StateLog {
         }
     }
 
-    /// Unless this is the writer, the next [`Self::catch_up`] takes back what the log does not have.
+    /// Makes the next [`Self::catch_up`] roll back the changes that are not in the log. Does
+    /// nothing on the writer.
     pub(crate) fn discard_unlogged(&self) {
         if !self.is_writer.load(Ordering::Acquire) {
             self.must_reload.store(true, Ordering::Release);
         }
     }
 
-    /// Lets the writer continue for this time, or without a limit. A master whose slave may act for
-    /// it calls this all the time, so the lease expires only while the process is frozen. Returns
-    /// false if it has expired. Does not block.
-    pub fn renew_lease(&self, time: Option<Duration>) -> bool {
-        // Read first, so that a freeze after the check does not become part of the new lease.
+    /// Extends the writer's lease by `duration` from now, or indefinitely for `None`. A master whose
+    /// slave may act for it calls this continually, so the lease expires only while the process is
+    /// frozen. Returns false if it has expired. Does not block.
+    pub fn renew_lease(&self, duration: Option<Duration>) -> bool {
+        // Read the clock first, so that a freeze after the check does not extend the new lease.
         let now = self.clock.monotonic();
         let is_valid = !self.has_lease_expired();
         if is_valid {
-            let until = time.map_or(NO_LEASE, |time| millis(now + time));
+            let until = duration.map_or(NO_LEASE, |duration| millis(now + duration));
             self.master_lease_until_ms.store(until, Ordering::Release);
         }
         is_valid
     }
 
-    /// See [`Self::renew_lease`]. Does not block.
+    /// Whether the writer's lease has expired, see [`Self::renew_lease`]. Does not block.
     pub fn has_lease_expired(&self) -> bool {
         let until = self.master_lease_until_ms.load(Ordering::Acquire);
         until != NO_LEASE && millis(self.clock.monotonic()) > until

@@ -1,4 +1,4 @@
-//! Applies the records of the state log, on everybody but the writer.
+//! Applies the records of the state log, on every broker except the writer.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -29,8 +29,8 @@ impl StateLog {
         self.apply_new_records(&mut self.inner.lock())
     }
 
-    /// [`Self::catch_up`] for callers that continue with a detached state. Returns false after a
-    /// failed read.
+    /// Like [`Self::catch_up`], for callers that can continue with a detached state. Returns false
+    /// after a failed read.
     pub(super) fn catch_up_or_detach(&self, inner: &mut StateLogInner) -> bool {
         match self.apply_new_records(inner) {
             Ok(()) => {}
@@ -47,46 +47,64 @@ impl StateLog {
             return Ok(());
         }
         self.abandon_deletions(inner);
-        let truncations = self.store.truncation_count();
-        let was_truncated =
-            std::mem::replace(&mut inner.seen_log_truncation_count, truncations) != truncations;
-        let reloads = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
-        let visible = self.store.confirm_offset();
+
+        let truncation_count = self.store.truncation_count();
+        let was_truncated = inner.seen_log_truncation_count != truncation_count;
+        inner.seen_log_truncation_count = truncation_count;
+        let is_reload = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
+
+        // Apply new deletions and resets to the offsets that were committed to this slave.
+        let visible_position = self.store.confirm_offset();
         let end = self.end_offset();
-        let checked = self.offsets.slave_commits_checked_offset();
-        self.drop_stale_commits(checked.load(Ordering::Acquire)..end);
-        checked.store(end, Ordering::Release);
-        self.applied_phy_offset.store(visible, Ordering::Release);
+        let checked_offset = self.offsets.slave_commits_checked_offset();
+        self.drop_stale_commits(checked_offset.load(Ordering::Acquire)..end);
+        checked_offset.store(end, Ordering::Release);
+        self.applied_phy_offset
+            .store(visible_position, Ordering::Release);
+
+        // Records below `usable_from` are older than the state that came from files or a master.
         let has_foreign_offsets = self.offsets.state_log_offset().is_none();
-        // Records below this offset are older than the state that came from elsewhere.
-        let floor = self.offsets.state_log_offset().map_or(end, |o| o.min(end));
-        self.offsets.set_state_log_offset(floor);
+        let usable_from = self
+            .offsets
+            .state_log_offset()
+            .map_or(end, |offset| offset.min(end));
+        self.offsets.set_state_log_offset(usable_from);
+
         if was_truncated {
-            // Records of a deleted topic may have arrived again since the deletion was applied.
+            // Records of a deleted topic may have been replicated again since its deletion was applied.
             inner.must_replay_topic_deletions = true;
         }
-        if reloads {
-            (inner.next_queue_offset, inner.durable_snapshot_phy_offset) = (0, 0);
+        if is_reload {
+            inner.next_queue_offset = 0;
+            inner.durable_snapshot_phy_offset = 0;
         }
-        let from = std::mem::replace(&mut inner.next_queue_offset, end);
-        // The state of the files is out of date as soon as the master appends a change.
-        let is_outdated =
-            inner.snapshot_phy_range.is_none() && !inner.is_explicitly_detached && from < end;
-        let search_from = if is_outdated { 0 } else { from };
-        let applied = match self.newest_snapshot(search_from..end) {
-            Ok(Some(last)) => self.load_snapshot(inner, last, floor..end, has_foreign_offsets),
-            Ok(None) if reloads => Ok(false),
+        let start = inner.next_queue_offset;
+        inner.next_queue_offset = end;
+
+        // A state that was loaded from files is stale as soon as the master appends a change.
+        let is_file_state_stale =
+            inner.snapshot_phy_range.is_none() && !inner.is_explicitly_detached && start < end;
+        let search_from = if is_file_state_stale { 0 } else { start };
+        let is_attached = match self.newest_snapshot(search_from..end) {
+            Ok(Some(last)) => {
+                self.load_snapshot(inner, last, usable_from..end, has_foreign_offsets)
+            }
+            Ok(None) if is_reload => Ok(false),
             Ok(None) if inner.snapshot_phy_range.is_none() => return Ok(()),
-            Ok(None) => self.apply_changes(inner, from..end).map(|()| true),
+            Ok(None) => self.apply_changes(inner, start..end).map(|()| true),
             Err(error) => Err(error),
         };
-        if applied == Err(StateLogRecordError::Unreadable) {
-            inner.next_queue_offset = from;
-            self.must_reload.fetch_or(reloads, Ordering::AcqRel);
-        } else if applied != Ok(true) {
-            self.set_snapshot(inner, None);
+
+        match is_attached {
+            Ok(true) => {}
+            // The next call retries the read.
+            Err(StateLogRecordError::Unreadable) => {
+                inner.next_queue_offset = start;
+                self.must_reload.fetch_or(is_reload, Ordering::AcqRel);
+            }
+            Ok(false) | Err(_) => self.set_snapshot(inner, None),
         }
-        applied.map(drop)
+        is_attached.map(drop)
     }
 
     /// Applies the changes of users that were read from the log. Call it only on a broker that has
@@ -102,36 +120,38 @@ impl StateLog {
 
     /// Whether offsets were committed to this slave that its master does not have.
     pub fn has_own_commits(&self) -> bool {
-        // During the scan, `drop_stale_commits` would see none.
+        // The lock keeps `drop_stale_commits` out, which would see no commits during this scan.
         let _inner = self.inner.lock();
         self.offsets.retain_own_commits(|_, _, _| true);
         self.offsets.may_have_own_commits()
     }
 
-    /// Drops the commits to this slave that a deletion or a reset in these records ends. It reads
-    /// them even if a snapshot follows or the state is detached.
+    /// Drops the offsets committed to this slave that a deletion or a reset in these records
+    /// invalidates. The records are read even if a snapshot follows or the state is detached.
     fn drop_stale_commits(&self, offsets: Range<i64>) {
         if offsets.is_empty() || !self.offsets.may_have_own_commits() {
             return;
         }
+
         let mut barriers = Vec::new();
         let has_expired = offsets.start < self.store.min_offset(STATE_TOPIC, 0);
-        let read = self.records(offsets).and_then(|records| {
+        let read_result = self.records(offsets).and_then(|records| {
             self.read(&records, |row, _| {
                 barriers.extend(row.is_barrier().then_some(row));
             })
         });
-        // A record that is gone may have ended any of them.
-        let is_complete = read.is_ok() && !has_expired;
+
+        // A record that has expired or cannot be read may have invalidated any commit.
+        let is_complete = read_result.is_ok() && !has_expired;
         if !is_complete || !barriers.is_empty() {
             self.offsets.retain_own_commits(|group, topic, queue_id| {
-                let ends = |row: &StateLogRow| row.ends_offset(group, topic, queue_id);
-                is_complete && !barriers.iter().any(ends)
+                let invalidates = |row: &StateLogRow| row.ends_offset(group, topic, queue_id);
+                is_complete && !barriers.iter().any(invalidates)
             });
         }
     }
 
-    /// The visible records with these queue offsets.
+    /// The queue entries of the visible records with these queue offsets.
     pub(super) fn records(
         &self,
         offsets: Range<i64>,
@@ -170,11 +190,11 @@ impl StateLog {
         Ok(None)
     }
 
-    /// Calls `each` with every row of these records, and the record's position.
+    /// Calls `visit` with every row of these records, and the position of the row's record.
     fn read(
         &self,
         records: &[StateLogConsumeQueueEntry],
-        mut each: impl FnMut(StateLogRow, u64),
+        mut visit: impl FnMut(StateLogRow, u64),
     ) -> Result<(), StateLogRecordError> {
         for record in records {
             let bytes = self.store.record_at_known(record.phy_offset)?;
@@ -184,7 +204,7 @@ impl StateLog {
                 .filter(|view| view.topic == STATE_TOPIC.as_bytes())
                 .ok_or(StateLogRecordError::Damaged)?;
             for row in record::decode(view.body)? {
-                each(row, record.phy_offset);
+                visit(row, record.phy_offset);
             }
         }
         Ok(())
@@ -205,9 +225,11 @@ impl StateLog {
         Ok(records)
     }
 
-    /// Replaces the state by the snapshot that ends with `last`, and the changes behind it. Returns
-    /// false if the snapshot begins before the log, or if all of that is older than `usable`.
-    /// Deletions, queue ends, forks and lite subscriptions count even then: no other source has
+    /// Replaces the state by the snapshot that ends with `last`, and the changes after it.
+    ///
+    /// Returns false if the beginning of the snapshot is no longer in the log, or if the snapshot
+    /// and its changes are older than the queue offsets `usable`. In the latter case, deletions,
+    /// queue ends, forks and lite subscriptions still take effect, because no other source has
     /// them.
     fn load_snapshot(
         &self,
@@ -221,38 +243,27 @@ impl StateLog {
         let Some(StateLogRow::SnapshotEnd { first, position }) = end_row else {
             return Err(StateLogRecordError::Damaged);
         };
+
         let parts = self.records(first..last.queue_offset + 1)?;
-        let Some(head) = parts.first().filter(|head| head.queue_offset == first) else {
+        let Some(first_part) = parts
+            .first()
+            .filter(|first_part| first_part.queue_offset == first)
+        else {
             return Ok(false);
         };
+
         let mut update = MergedStateLogChanges::default();
         self.read(&parts, |row, position| update.push(row, position))?;
         let changes = self.read_changes(last.queue_offset + 1..usable.end, &mut update)?;
+
         // Only a writer whose state follows from the log appends changes.
         let is_newer = first >= usable.start
             || changes
                 .last()
                 .is_some_and(|change| change.queue_offset >= usable.start);
 
-        let known = std::mem::replace(
-            &mut *self.deletion_phy_offset_by_topic.write(),
-            update
-                .deletion_phy_offset_by_topic
-                .clone()
-                .into_iter()
-                .collect(),
-        );
-        let must_clear_queues = std::mem::take(&mut inner.must_replay_topic_deletions);
-        for (topic, position) in &update.deletion_phy_offset_by_topic {
-            let is_new = known.get(topic) != Some(position);
-            if is_new || must_clear_queues {
-                self.clear_queues(topic, *position);
-            }
-            if is_new && is_newer {
-                // Offsets that were committed to this slave may belong to the old topic.
-                self.offsets.remove_topic(topic);
-            }
-        }
+        // Apply the parts of the state that only the log has, even if the log is older.
+        self.replace_topic_deletions(inner, &update, is_newer);
         self.apply_queue_ends(&update, position);
         drop(update.light_queue_max_offsets);
         inner.users = ReplayedAclUserTable::default();
@@ -260,9 +271,10 @@ impl StateLog {
         self.lite_subscriptions
             .apply_logged(&update.lite_subscriptions, true);
         self.apply_forks(update.forks, true);
+
         if !is_newer {
-            // Our own files of topics and groups may be behind the log.
-            if let Some(metadata) = self.metadata.get().filter(|_| has_foreign_offsets) {
+            // The files of topics and groups that this broker wrote may lag behind the log.
+            if has_foreign_offsets && let Some(metadata) = self.metadata.get() {
                 metadata.replace(update.metadata);
             }
             self.offsets.restore_omitted(update.offsets);
@@ -276,11 +288,13 @@ impl StateLog {
         inner.unfinished_delivery_intent = update.unfinished_delivery_intent;
         *self.delivered_delayed_phy_offsets.write() =
             update.delivered_delayed_phy_offsets.into_iter().collect();
-        let barrier = update
+
+        let barrier_position = update
             .last_delete_or_reset_phy_offset
             .unwrap_or(last.phy_offset);
         self.last_delete_or_reset_phy_offset
-            .store(barrier, Ordering::Release);
+            .store(barrier_position, Ordering::Release);
+
         if self.has_unlogged_metadata() {
             inner.metadata_end_phy_offset = None;
         }
@@ -293,11 +307,43 @@ impl StateLog {
             locks.apply(update.locks, true, self.clock.monotonic());
         }
         self.apply_progress(inner, &update.progress);
-        let extent = head.phy_offset..last.phy_offset + u64::from(last.size);
-        self.set_snapshot(inner, Some(extent));
+
+        let snapshot_range = first_part.phy_offset..last.phy_offset + u64::from(last.size);
+        self.set_snapshot(inner, Some(snapshot_range));
         Ok(true)
     }
 
+    /// Replaces the known topic deletions by those of a snapshot, and applies the new ones.
+    /// `is_newer` says whether the snapshot also replaces the consumer offsets.
+    fn replace_topic_deletions(
+        &self,
+        inner: &mut StateLogInner,
+        update: &MergedStateLogChanges,
+        is_newer: bool,
+    ) {
+        let previous_deletions = std::mem::replace(
+            &mut *self.deletion_phy_offset_by_topic.write(),
+            update
+                .deletion_phy_offset_by_topic
+                .clone()
+                .into_iter()
+                .collect(),
+        );
+        let must_clear_queues = std::mem::take(&mut inner.must_replay_topic_deletions);
+
+        for (topic, position) in &update.deletion_phy_offset_by_topic {
+            let is_new_deletion = previous_deletions.get(topic) != Some(position);
+            if is_new_deletion || must_clear_queues {
+                self.clear_queues(topic, *position);
+            }
+            if is_new_deletion && is_newer {
+                // Offsets that were committed to this slave may belong to the old topic.
+                self.offsets.remove_topic(topic);
+            }
+        }
+    }
+
+    /// Applies the change records with these queue offsets to the current state.
     fn apply_changes(
         &self,
         inner: &mut StateLogInner,
@@ -309,13 +355,16 @@ impl StateLog {
             return Ok(());
         }
         inner.bytes_since_snapshot += total_size(&records);
+
+        // Deletions come first, because all other values in `update` are newer than the deletions.
         for (topic, position) in &update.deletion_phy_offset_by_topic {
             self.forget_topic(topic, *position);
             self.clear_queues(topic, *position);
         }
-        for (group, offsets) in &update.deleted_groups {
-            self.forget_group(group, *offsets);
+        for (group, deletes_offsets) in &update.deleted_groups {
+            self.forget_group(group, *deletes_offsets);
         }
+
         update.light_queue_max_offsets.visit(|queue, end| {
             report_queue_error(queue, 0, self.store.set_light_queue_end(queue, *end));
         });
@@ -324,6 +373,7 @@ impl StateLog {
             update.last_delete_or_reset_phy_offset.unwrap_or(0),
             Ordering::AcqRel,
         );
+
         inner.users.encrypted_rows.extend(update.encrypted_users);
         if let Some(metadata) = self.metadata.get() {
             metadata.apply(update.metadata);
@@ -338,6 +388,7 @@ impl StateLog {
         if let Some(locks) = self.locks.get() {
             locks.apply(update.locks, false, self.clock.monotonic());
         }
+
         if update.progress != DelayLevelAndTimerProgress::default() {
             self.apply_progress(inner, &update.progress);
         }
@@ -360,8 +411,8 @@ impl StateLog {
         self.request_modes.remove(|mode| mode.topic == topic);
     }
 
-    pub(super) fn forget_group(&self, group: &str, offsets: bool) {
-        if offsets {
+    pub(super) fn forget_group(&self, group: &str, deletes_offsets: bool) {
+        if deletes_offsets {
             self.offsets.remove_group(group);
         }
         self.request_modes
@@ -370,10 +421,12 @@ impl StateLog {
 
     /// Empties the queues of a topic that was deleted at this position.
     fn clear_queues(&self, topic: &str, position: u64) {
-        // After a power cut that takes the deletion back, nothing would fill the queues again.
+        // Flush first: if a power failure rolled the deletion back, nothing would refill the
+        // queues.
         if !self.store.wait_flushed(position + 1, FLUSH_TIMEOUT) {
             tracing::warn!(topic, "queues are removed before their deletion is on disk");
         }
+
         self.note_deleted_queues(position);
         report_queue_error(topic, 0, self.store.delete_light_queues(topic, position));
         for queue_id in self.store.queues_of(topic) {
@@ -384,7 +437,7 @@ impl StateLog {
     }
 
     /// Makes each queue end where it ended on the master. A store that began in the middle of the
-    /// log cannot know this for queues whose messages have all expired.
+    /// log has no other way to know the ends of queues whose messages have all expired.
     fn apply_queue_ends(&self, update: &MergedStateLogChanges, position: u64) {
         let ends = &update.queue_max_offsets;
         let light_ends = &update.light_queue_max_offsets;
@@ -397,15 +450,20 @@ impl StateLog {
                 report_queue_error(topic, queue_id, result);
             }
         };
+
+        // A local queue that the snapshot does not list was empty on the master.
         for (topic, queue_ids) in self.store.queues() {
-            let listed = ends.get(&topic);
+            let listed_ends = ends.get(&topic);
             for queue_id in queue_ids {
                 let is_light = queue_id == 0 && light_ends.get(&topic).is_some();
-                if !is_light && listed.is_none_or(|listed| !listed.contains_key(&queue_id)) {
+                if !is_light
+                    && listed_ends.is_none_or(|listed_ends| !listed_ends.contains_key(&queue_id))
+                {
                     apply(&topic, queue_id, 0);
                 }
             }
         }
+
         light_ends.visit(|queue, end| apply(queue, 0, *end));
         for (topic, queues) in ends {
             for (queue_id, end) in queues {
@@ -416,6 +474,7 @@ impl StateLog {
         }
     }
 
+    /// Attaches the state to the snapshot in this range of the log, or detaches it for `None`.
     pub(super) fn set_snapshot(&self, inner: &mut StateLogInner, snapshot: Option<Range<u64>>) {
         self.is_state_derived_from_log
             .store(snapshot.is_some(), Ordering::Release);
@@ -424,9 +483,9 @@ impl StateLog {
         inner.snapshot_phy_range = snapshot;
     }
 
-    /// Detaches the state and lets `change` replace it by a state from elsewhere. `end_offset` is
-    /// [`Self::end_offset`] from before that state was fetched. If records have arrived since, they
-    /// may be newer, and nothing happens. The same holds for records that cannot be read.
+    /// Detaches the state and lets `change` replace it by a state that was fetched from another
+    /// source. `end_offset` is [`Self::end_offset`] from before that fetch. Does nothing if records
+    /// have arrived since, because they may be newer, or if records cannot be read.
     pub fn detach(&self, end_offset: i64, change: impl FnOnce()) {
         let mut inner = self.inner.lock();
         if self.is_writer.load(Ordering::Acquire) || self.end_offset() != end_offset {
@@ -441,18 +500,20 @@ impl StateLog {
         change();
     }
 
-    /// Catches up, and makes a detached state follow from the log again, because the master's does.
-    /// Returns false if this log has no snapshot.
+    /// Catches up, and reattaches a detached state to the log. Call this when the master's state is
+    /// attached. Returns false if this log has no snapshot.
     pub fn attach(&self) -> bool {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);
+
+        // Reload, and accept a snapshot of any age. If there is none, restore the previous limit.
         if inner.snapshot_phy_range.is_none() && !self.is_writer.load(Ordering::Acquire) {
-            let floor = self.offsets.state_log_offset();
+            let usable_from = self.offsets.state_log_offset();
             self.offsets.set_state_log_offset(0);
             self.must_reload.store(true, Ordering::Release);
             self.catch_up_or_detach(&mut inner);
-            if let (None, Some(floor)) = (&inner.snapshot_phy_range, floor) {
-                self.offsets.set_state_log_offset(floor);
+            if let (None, Some(usable_from)) = (&inner.snapshot_phy_range, usable_from) {
+                self.offsets.set_state_log_offset(usable_from);
             }
         }
         inner.snapshot_phy_range.is_some()

@@ -1,4 +1,5 @@
-//! The records of the state log, and what a sequence of them amounts to. Plain data without I/O.
+//! The records of the state log, and the merged result of a sequence of them. Plain data without
+//! I/O.
 //!
 //! The body of a record is one byte with the version, then one [`StateLogRow`] in JSON on each line.
 //! A new kind of row either raises the version, or is wrapped in [`StateLogRow::Optional`].
@@ -19,9 +20,10 @@ use crate::metadata::changes::SubscriptionGroupStateLogRow;
 use crate::metadata::offset::{ConsumerOffsetStateLogRow, StateLogOffsetTable};
 
 const VERSION: u8 = 3;
-/// The body of a record that says nothing to the state.
+/// The body of a record without rows, which does not change the state.
 pub(super) const NO_ROWS: &[u8] = &[VERSION];
-/// Most queues or positions in one row, so that a long list can be split between records.
+/// Maximum number of queues or positions in one row, so that a long list can be split between
+/// records.
 pub(super) const ITEMS_PER_ROW: usize = 32;
 
 /// The kind of a record. It is the record's tag, so the ConsumeQueue alone shows where snapshots
@@ -29,7 +31,7 @@ pub(super) const ITEMS_PER_ROW: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StateLogRecordKind {
     Changes,
-    /// A part of a snapshot. It counts only if the snapshot's end follows.
+    /// A part of a snapshot. It takes effect only if the snapshot's end follows.
     SnapshotPart,
     /// The last part of a snapshot.
     SnapshotEnd,
@@ -49,7 +51,8 @@ impl StateLogRecordKind {
     }
 }
 
-/// One fact. A row holds values and never a difference, so it may be applied twice.
+/// One fact about the state. A row holds absolute values and never a difference, so applying it
+/// twice is harmless.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum StateLogRow {
@@ -72,8 +75,8 @@ pub(super) enum StateLogRow {
     /// Only in snapshots: positions of waiting messages that are delivered, although the progress
     /// may not include them.
     Delivered(Vec<u64>),
-    /// Everything of this topic before `position` has ended. Without a position, that of the
-    /// record counts.
+    /// Everything that belongs to this topic before `position` is deleted. If `position` is `None`,
+    /// the position of this row's record applies.
     TopicDeleted {
         topic: String,
         position: Option<u64>,
@@ -103,7 +106,8 @@ pub(super) enum StateLogRow {
     SnapshotEnd {
         /// Queue offset of the snapshot's first record.
         first: i64,
-        /// The queue ends are those of this position in the log, or later ones.
+        /// The queue ends in the snapshot were read when the log had reached at least this
+        /// position.
         position: u64,
     },
     /// Wraps a row that a reader may skip if it does not know it. This version knows none.
@@ -115,12 +119,12 @@ pub(super) enum StateLogRow {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OffsetsByLightQueueName {
     prefix: String,
-    /// By the rest of the name.
+    /// The offset of each queue, by its name without the prefix.
     queues: Vec<(String, i64)>,
 }
 
 impl OffsetsByLightQueueName {
-    /// Splits offsets by full name into lists that fit into one row each.
+    /// Splits pairs of full queue name and offset into lists that fit into one row each.
     pub(super) fn chunks<N: AsRef<str>>(queues: &[(N, i64)]) -> impl Iterator<Item = Self> {
         queues.chunks(ITEMS_PER_ROW).map(|chunk| {
             let mut prefix = chunk[0].0.as_ref().to_owned();
@@ -137,7 +141,7 @@ impl OffsetsByLightQueueName {
         })
     }
 
-    /// The offsets by full name.
+    /// The pairs of full queue name and offset.
     fn iter(&self) -> impl Iterator<Item = (String, i64)> {
         self.queues
             .iter()
@@ -147,8 +151,8 @@ impl OffsetsByLightQueueName {
 }
 
 impl StateLogRow {
-    /// Whether this is a deletion, a reset or a new fork. It ends or limits what was committed to a
-    /// slave before the slave had it.
+    /// Whether this row is a *barrier*: a deletion, a reset or a new fork. A barrier invalidates or
+    /// limits the offsets that were committed to a slave before the slave received the row.
     pub(super) fn is_barrier(&self) -> bool {
         match self {
             Self::Offsets(row) => !row.reset_queue_ids.is_empty(),
@@ -160,19 +164,24 @@ impl StateLogRow {
     }
 
     /// Whether this barrier concerns the offset of this group, topic and queue.
-    pub(super) fn ends_offset(&self, of_group: &str, of_topic: &str, queue_id: i32) -> bool {
+    pub(super) fn ends_offset(
+        &self,
+        offset_group: &str,
+        offset_topic: &str,
+        queue_id: i32,
+    ) -> bool {
         match self {
             Self::Offsets(row) => {
-                row.group == of_group
-                    && row.topic == of_topic
+                row.group == offset_group
+                    && row.topic == offset_topic
                     && row.reset_queue_ids.contains(&queue_id)
             }
             Self::TopicDeleted { topic, .. } => {
-                *topic
-                    == protocol::lite::parse_queue_name(of_topic)
-                        .map_or(of_topic, |(parent, _)| parent)
+                let parent_topic = protocol::lite::parse_queue_name(offset_topic)
+                    .map_or(offset_topic, |(parent, _)| parent);
+                *topic == parent_topic
             }
-            Self::GroupDeleted { group, .. } => group == of_group,
+            Self::GroupDeleted { group, .. } => group == offset_group,
             _ => false,
         }
     }
@@ -181,20 +190,20 @@ impl StateLogRow {
 /// Why a record cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateLogRecordError {
-    /// A newer version of the broker wrote it.
+    /// The record was written by a newer version of the broker.
     #[error(
         "the log has state records of format {0}, and this broker reads only format {VERSION}: start the newer version that wrote them"
     )]
     NewerVersion(u8),
-    /// A build before the first release wrote it.
+    /// The record was written by a build before the first release.
     #[error(
         "the log has state records of format {0}, which a build before 0.1.0 wrote and no release reads: start with an empty store"
     )]
     UnreleasedVersion(u8),
-    /// It is not in the log any more, or damaged.
+    /// The record is no longer in the log, or is corrupted.
     #[error("a state record is missing or damaged")]
     Damaged,
-    /// A later read may succeed. The store has logged the cause.
+    /// Reading the record failed, but a retry may succeed. The store has logged the cause.
     #[error("the state records in the log cannot be read")]
     Unreadable,
 }
@@ -205,7 +214,8 @@ impl From<ReadError> for StateLogRecordError {
     }
 }
 
-/// Encodes rows as they come, as bodies of about `max_body_bytes` bytes with at least one row each.
+/// Encodes rows incrementally into record bodies of about `max_body_bytes` bytes, with at least one
+/// row each.
 pub(super) struct StateLogRecordEncoder {
     max_body_bytes: usize,
     pub(super) bodies: Vec<Vec<u8>>,
@@ -224,9 +234,9 @@ impl StateLogRecordEncoder {
         line.push(b'\n');
         match self.bodies.last_mut() {
             Some(body) if body.len() + line.len() <= self.max_body_bytes => body.extend(line),
-            full => {
-                if let Some(full) = full {
-                    full.shrink_to_fit();
+            last_body => {
+                if let Some(full_body) = last_body {
+                    full_body.shrink_to_fit();
                 }
                 self.bodies.push([NO_ROWS, &line].concat());
             }
@@ -238,7 +248,7 @@ impl StateLogRecordEncoder {
     }
 }
 
-/// The same for rows that are all known.
+/// Encodes rows into record bodies of about `limit` bytes, with at least one row each.
 pub(super) fn encode(rows: &[StateLogRow], limit: usize) -> Vec<Vec<u8>> {
     let mut encoder = StateLogRecordEncoder::new(limit);
     rows.iter().for_each(|row| encoder.push(row));
@@ -260,27 +270,28 @@ pub(super) fn decode(body: &[u8]) -> Result<Vec<StateLogRow>, StateLogRecordErro
     }
 }
 
-/// Reads a record and merges its rows. What it has is written in a form that gives the same rows.
+/// Decodes a record and merges its rows. Also checks that the rows survive encoding and decoding
+/// again.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(body: &[u8]) {
     let Ok(rows) = decode(body) else {
         return;
     };
     let bodies = encode(&rows, body.len());
-    let again = bodies.iter().filter_map(|body| decode(body).ok());
-    assert_eq!(Vec::from_iter(again.flatten()), rows);
+    let decoded_rows = bodies.iter().filter_map(|body| decode(body).ok());
+    assert_eq!(Vec::from_iter(decoded_rows.flatten()), rows);
     let mut merged = MergedStateLogChanges::default();
     for row in rows {
         merged.push(row, 0);
     }
 }
 
-/// How far delayed messages are delivered.
+/// The delivery progress of delayed messages, both with delay levels and with timers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DelayLevelAndTimerProgress {
     /// The next queue offset to deliver, by delay level.
     pub offset_by_level: BTreeMap<i32, i64>,
-    /// `None` if there is nothing to say about timer messages.
+    /// The progress of timer messages; `None` if this value does not include it.
     pub timers: Option<TimerDeliveryProgress>,
 }
 
@@ -299,7 +310,7 @@ impl DelayLevelAndTimerProgress {
         }
     }
 
-    /// Takes over the values that `newer` has.
+    /// Overwrites the values that `newer` contains, and keeps the others.
     pub(super) fn merge(&mut self, newer: &Self) {
         self.offset_by_level.extend(&newer.offset_by_level);
         self.timers = newer.timers.or(self.timers);
@@ -327,8 +338,8 @@ pub(super) struct MergedMetadataChanges {
     pub(super) groups: BTreeMap<String, Option<SubscriptionGroupStateLogRow>>,
 }
 
-/// The result of a sequence of rows: the deletions, and the last value of everything that no later
-/// deletion has ended.
+/// The result of a sequence of rows: the deletions, and the last value of everything that was not
+/// deleted afterwards.
 #[derive(Debug, Default)]
 pub(super) struct MergedStateLogChanges {
     pub(super) metadata: MergedMetadataChanges,
@@ -351,10 +362,10 @@ pub(super) struct MergedStateLogChanges {
     pub(super) last_delete_or_reset_phy_offset: Option<u64>,
     /// The position of each topic's last deletion.
     pub(super) deletion_phy_offset_by_topic: BTreeMap<String, u64>,
-    /// Each with whether its offsets are deleted.
+    /// The deleted groups, each with a flag that says whether its offsets are deleted, too.
     pub(super) deleted_groups: Vec<(String, bool)>,
     pub(super) queue_max_offsets: BTreeMap<String, BTreeMap<i32, Option<i64>>>,
-    /// The same for light queues.
+    /// The next offset of each light queue.
     pub(super) light_queue_max_offsets: LightQueueMap<i64>,
 }
 
@@ -365,6 +376,7 @@ impl MergedStateLogChanges {
         if row.is_barrier() {
             self.last_delete_or_reset_phy_offset = Some(record_position);
         }
+
         match row {
             StateLogRow::Delivering(source_phy_offsets) => {
                 let phy_offset = record_position;

@@ -1,4 +1,4 @@
-//! Encrypts users for the log, which also reaches Apache's slaves and backups.
+//! Encrypts users for the log, because the log is also copied to Apache's slaves and to backups.
 //!
 //! The cipher is ChaCha20-Poly1305 (RFC 8439) with a random nonce. Its key is derived with
 //! HKDF-SHA256 (RFC 5869) from the secret that the brokers of a group share.
@@ -15,7 +15,7 @@ use crate::metadata::changes::AclUserTableChanges;
 /// Separates this key from other uses of the secret.
 const KEY_INFO: &[u8] = b"rocketcluster state log users 1";
 
-/// See the description of this module.
+/// Encrypts and decrypts the rows of the state log that contain users.
 pub struct AclUserRecordCipher(LessSafeKey);
 
 impl AclUserRecordCipher {
@@ -29,7 +29,8 @@ impl AclUserRecordCipher {
         Some(Self(LessSafeKey::new(key.into())))
     }
 
-    /// The nonce and the encrypted JSON, in Base64; `None` if the system has no random numbers.
+    /// Encrypts changes of users. Returns the nonce and the encrypted JSON in Base64, or `None` if
+    /// the system provides no random numbers.
     pub(super) fn seal(&self, changes: &AclUserTableChanges) -> Option<String> {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).ok()?;
@@ -40,7 +41,8 @@ impl AclUserRecordCipher {
         Some(BASE64.encode([&nonce[..], &data].concat()))
     }
 
-    /// The reverse of [`Self::seal`]; `None` if the key is another one, or the text was changed.
+    /// Decrypts the result of [`Self::seal`]. Returns `None` if it was encrypted with another key,
+    /// or has been altered.
     pub(super) fn open(&self, sealed: &str) -> Option<AclUserTableChanges> {
         let mut bytes = BASE64.decode(sealed).ok()?;
         let (nonce, data) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;

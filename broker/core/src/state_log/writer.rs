@@ -17,16 +17,17 @@ use super::{
 };
 use crate::metadata::topic::STATE_TOPIC;
 
-/// Size of a record's body, unless one row is larger.
+/// Maximum size of a record's body, unless a single row is larger.
 const MAX_RECORD_BYTES: u64 = 64 * 1024;
 /// A segment has room for at least this many records.
 const MIN_RECORDS_PER_SEGMENT: u64 = 8;
-/// A snapshot replaces the changes behind the last one when they are larger than twice that one,
-/// and than this. It limits what a start has to read.
+/// A new snapshot is due when the changes after the last one exceed both this size and twice that
+/// snapshot's size. This limits how much a broker has to read at startup.
 const MIN_CHANGE_BYTES: u64 = 4 << 20;
-/// A new segment gets a snapshot when the log has grown by this many times the last one's size.
+/// A new segment gets a snapshot once the log has grown by this multiple of the last snapshot's
+/// size.
 const LOG_BYTES_PER_SNAPSHOT_BYTE: u64 = 16;
-/// How often a record is offered again to a busy log, and the pause before that.
+/// How many times an append to a busy log is retried, with [`BUSY_PAUSE`] before each retry.
 const BUSY_RETRIES: u32 = 50;
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -34,14 +35,13 @@ impl StateLog {
     /// The periodic work: the writer appends what has changed, all others apply what has arrived.
     pub fn tick(&self) {
         let mut inner = self.inner.lock();
-        let safe_until = self.store.flushed_offset().min(self.store.confirm_offset());
-        if let Some(snapshot) = inner
-            .snapshot_phy_range
-            .as_ref()
-            .filter(|s| s.end <= safe_until)
+        let durable_position = self.store.flushed_offset().min(self.store.confirm_offset());
+        if let Some(snapshot) = &inner.snapshot_phy_range
+            && snapshot.end <= durable_position
         {
             inner.durable_snapshot_phy_offset = snapshot.start;
         }
+
         if self.is_writer() {
             inner.needs_snapshot |= self.is_snapshot_due(&inner);
             if let Err(error) = self.write_changes(&mut inner) {
@@ -53,6 +53,7 @@ impl StateLog {
         } else {
             self.catch_up_or_detach(&mut inner);
         }
+
         self.offsets.release_light_cells();
         self.forks
             .expire(self.store.min_phy_offset(), self.clock.now_ms());
@@ -82,7 +83,8 @@ impl StateLog {
         inner.metadata_end_phy_offset.ok_or(PutError::NotLeader)
     }
 
-    /// Lets the next [`Self::tick`] append topics, groups and users that only the files have.
+    /// Makes the next [`Self::tick`] write a snapshot if the state is detached and has topics,
+    /// groups or users, which then exist only in the files.
     pub(crate) fn log_detached_metadata(&self) {
         let has_rows = |tables: &StateLogMetadataManagers| {
             !(tables.topics.rows().is_empty()
@@ -109,8 +111,8 @@ impl StateLog {
         self.unlogged_metadata_count() > 0
     }
 
-    /// Whether the log may lack a change of the subscriptions to lite topics. It is left to the
-    /// next snapshot if the log has refused it.
+    /// Whether the log may lack a change of the subscriptions to lite topics. A change that the log
+    /// has rejected is deferred to the next snapshot.
     pub fn has_unlogged_subscriptions(&self) -> bool {
         let inner = self.inner.lock();
         inner.needs_snapshot || self.lite_subscriptions.has_unlogged()
@@ -123,13 +125,16 @@ impl StateLog {
 
     /// Notes that the first `count` unlogged changes are in the log below `end`.
     fn mark_metadata_logged(&self, inner: &mut StateLogInner, count: usize, end: u64) {
-        if let Some(metadata) = self.metadata.get().filter(|_| count > 0) {
+        if count > 0
+            && let Some(metadata) = self.metadata.get()
+        {
             metadata.changes_pending_state_log.remove_first(count);
             inner.metadata_end_phy_offset = Some(end);
         }
     }
 
-    /// Notes progress that needs no message in the log. The next [`Self::tick`] appends it.
+    /// Records delivery progress that did not involve appending a message. The next [`Self::tick`]
+    /// logs it.
     pub fn note_progress(&self, progress: &DelayLevelAndTimerProgress) {
         let mut inner = self.inner.lock();
         if self.is_writer() {
@@ -137,8 +142,8 @@ impl StateLog {
         }
     }
 
-    /// Appends due messages, and behind them the progress that includes them. `sources` are the
-    /// positions at which they have waited.
+    /// Appends due messages, followed by the progress that includes them. `sources` are the log
+    /// positions of the waiting messages from which they were copied.
     ///
     /// # Errors
     ///
@@ -153,12 +158,15 @@ impl StateLog {
     ) -> Result<AppendResult, PutError> {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
+
+        // An append to a Raft log is atomic, so it needs no intent record.
         let encode = |rows: &[StateLogRow]| record::encode(rows, usize::MAX).concat();
         let intent =
             (!self.store.is_raft_log()).then(|| encode(&[StateLogRow::Delivering(sources)]));
         let body = encode(&progress.rows_since(&DelayLevelAndTimerProgress::default()));
         let kind = StateLogRecordKind::Changes;
         let appended = self.append(priority, intent.as_deref(), messages, kind, &body)?;
+
         let size = |record: &AppendedRecord| u64::from(record.size);
         let message_bytes: u64 = appended.records.iter().map(size).sum();
         inner.bytes_since_snapshot += appended.end_phy_offset - appended.phy_offset - message_bytes;
@@ -174,66 +182,88 @@ impl StateLog {
         self.request_modes.set(mode);
     }
 
-    /// Appends one row and returns its position, or leaves it to the next snapshot.
+    /// Appends one row and returns the position of its record. If that fails, defers the change to
+    /// the next snapshot and returns `None`.
     pub(super) fn write_or_defer(
         &self,
         inner: &mut StateLogInner,
         row: StateLogRow,
     ) -> Option<u64> {
-        let written = self.write_rows(inner, vec![row]);
-        inner.needs_snapshot |= written.is_err();
-        written.ok()
+        let result = self.write_rows(inner, vec![row]);
+        inner.needs_snapshot |= result.is_err();
+        result.ok()
     }
 
-    /// Whether retention may delete this part of the log: a snapshot behind it is on disk. The
-    /// writer appends one if necessary.
-    pub fn can_release(&self, log: &Range<u64>) -> bool {
+    /// Whether retention may delete this range of the log, which requires a durable snapshot after
+    /// it. The writer appends one if necessary.
+    pub fn can_release(&self, range: &Range<u64>) -> bool {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);
-        // On a full disk, a newer snapshot cannot be written before this part is deleted.
-        if inner.durable_snapshot_phy_offset >= log.end {
+
+        // An older durable snapshot is enough, because on a full disk a newer one cannot be written
+        // before this range is deleted.
+        if inner.durable_snapshot_phy_offset >= range.end {
             debug_assert!(
                 inner
                     .snapshot_phy_range
                     .as_ref()
-                    .is_none_or(|s| s.start >= log.end),
+                    .is_none_or(|snapshot_range| snapshot_range.start >= range.end),
                 "retention never passes the newest snapshot"
             );
             return true;
         }
-        // If this part ends with the snapshot and nothing follows, a new one would only move it.
-        let is_last = |s: &Range<u64>| s.end <= log.end && s.end == self.store.appended_offset();
-        let is_in_the_way = |s: &Range<u64>| s.start < log.end && !is_last(s);
+
+        // If the snapshot lies within this range and nothing follows it, a new snapshot would only
+        // move it.
+        let is_at_log_end = |snapshot_range: &Range<u64>| {
+            snapshot_range.end <= range.end && snapshot_range.end == self.store.appended_offset()
+        };
+        let blocks_retention = |snapshot_range: &Range<u64>| {
+            snapshot_range.start < range.end && !is_at_log_end(snapshot_range)
+        };
         if self.is_writer()
-            && inner.snapshot_phy_range.as_ref().is_none_or(is_in_the_way)
+            && inner
+                .snapshot_phy_range
+                .as_ref()
+                .is_none_or(blocks_retention)
             && let Err(error) = self.write_snapshot(&mut inner)
         {
             tracing::warn!(%error, "cannot append a snapshot of offsets and progress");
         }
+
         let Some(snapshot) = inner.snapshot_phy_range.clone() else {
             return true;
         };
         drop(inner);
-        snapshot.start >= log.end
+        snapshot.start >= range.end
             && self.store.wait_flushed(snapshot.end, FLUSH_TIMEOUT)
             && self.store.confirm_offset() >= snapshot.end
     }
 
-    /// Copies of the log cannot ask for a snapshot when their own retention needs one, so nearly
-    /// every segment gets one.
+    /// Whether to write a new snapshot. Replicas cannot request a snapshot when their own retention
+    /// needs one, so nearly every segment gets one.
     fn is_snapshot_due(&self, inner: &StateLogInner) -> bool {
-        let min = self.store.min_phy_offset();
-        let end = self.store.appended_offset();
-        let last = inner.snapshot_phy_range.clone().unwrap_or(min..min);
-        let segment = |position: u64| position / self.store.segment_size();
-        let grown = end.saturating_sub(last.end);
-        inner.bytes_since_snapshot > MIN_CHANGE_BYTES.max(2 * inner.snapshot_bytes)
-            || segment(end) > segment(last.start)
-                && grown > LOG_BYTES_PER_SNAPSHOT_BYTE * inner.snapshot_bytes
+        let log_start = self.store.min_phy_offset();
+        let log_end = self.store.appended_offset();
+        let last_snapshot = inner
+            .snapshot_phy_range
+            .clone()
+            .unwrap_or(log_start..log_start);
+
+        if inner.bytes_since_snapshot > MIN_CHANGE_BYTES.max(2 * inner.snapshot_bytes) {
+            return true;
+        }
+
+        let segment_of = |position: u64| position / self.store.segment_size();
+        let is_in_new_segment = segment_of(log_end) > segment_of(last_snapshot.start);
+        let log_growth = log_end.saturating_sub(last_snapshot.end);
+        is_in_new_segment && log_growth > LOG_BYTES_PER_SNAPSHOT_BYTE * inner.snapshot_bytes
     }
 
-    /// Changes count only behind a snapshot. The first one is written when it is needed, so that an
-    /// unused broker has an empty log.
+    /// Checks that this broker is the writer, and writes a snapshot if one is needed.
+    ///
+    /// Changes take effect only after a snapshot. The first snapshot is written on demand, so that
+    /// an unused broker has an empty log.
     pub(super) fn prepare_append(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         if !self.is_writer() {
             return Err(PutError::Busy("this broker is not the master of its group"));
@@ -244,6 +274,7 @@ impl StateLog {
         Ok(())
     }
 
+    /// Appends all unlogged changes. If that fails, they are kept for the next attempt.
     pub(super) fn write_changes(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         let has_changes = self.offsets.has_unlogged()
             || self.has_unlogged_metadata()
@@ -255,36 +286,42 @@ impl StateLog {
             return Ok(());
         }
         self.prepare_append(inner)?;
-        // A consumer commits its offset before it unlocks its queue.
-        let locks = self.locks.get().map(|all| (all, all.take_unlogged()));
-        // A subscription follows the offset at which it begins.
-        let lite = self.lite_subscriptions.take_unlogged();
-        let has_lite = !lite.is_empty();
-        let offsets = self.offsets.take_unlogged(ITEMS_PER_ROW);
+
+        // The order matters. Locks and subscriptions are taken before the offsets and logged after
+        // them: a consumer commits its offset before it unlocks its queue, and a subscription must
+        // follow the offset at which it begins.
+        let unlogged_locks = self.locks.get().map(|locks| (locks, locks.take_unlogged()));
+        let lite_rows = self.lite_subscriptions.take_unlogged();
+        let has_lite_rows = !lite_rows.is_empty();
+        let offset_rows = self.offsets.take_unlogged(ITEMS_PER_ROW);
+
         let mut rows = inner
             .delay_progress
             .rows_since(&inner.logged_delay_progress);
-        rows.extend(offsets.iter().cloned().map(StateLogRow::Offsets));
-        let forks = self.forks.take_unlogged();
-        rows.extend(forks.iter().cloned().map(StateLogRow::Forks));
-        if let Some((_, locks)) = &locks {
-            rows.extend(locks.iter().cloned().map(StateLogRow::QueueLock));
+        rows.extend(offset_rows.iter().cloned().map(StateLogRow::Offsets));
+        let fork_rows = self.forks.take_unlogged();
+        rows.extend(fork_rows.iter().cloned().map(StateLogRow::Forks));
+        if let Some((_, lock_rows)) = &unlogged_locks {
+            rows.extend(lock_rows.iter().cloned().map(StateLogRow::QueueLock));
         }
-        rows.extend(lite.into_iter().map(StateLogRow::LiteSubscriptions));
+        rows.extend(lite_rows.into_iter().map(StateLogRow::LiteSubscriptions));
+
         if let Err(error) = self.write_rows(inner, rows) {
-            inner.needs_snapshot |= has_lite;
-            if let Some((all, rows)) = &locks {
-                all.restore_unlogged(rows);
+            // Put the changes back. Those of subscriptions are deferred to a snapshot instead.
+            inner.needs_snapshot |= has_lite_rows;
+            if let Some((locks, lock_rows)) = &unlogged_locks {
+                locks.restore_unlogged(lock_rows);
             }
-            self.offsets.restore_unlogged(&offsets);
-            self.forks.restore_unlogged(forks);
+            self.offsets.restore_unlogged(&offset_rows);
+            self.forks.restore_unlogged(fork_rows);
             return Err(error);
         }
+
         inner.logged_delay_progress = inner.delay_progress.clone();
         Ok(())
     }
 
-    /// Appends the changes of topics, groups and users, and behind them these rows, which may
+    /// Appends the unlogged changes of topics, groups and users, followed by `rows`, which may
     /// depend on them. Returns the position of the last record.
     pub(super) fn write_rows(
         &self,
@@ -292,183 +329,228 @@ impl StateLog {
         rows: Vec<StateLogRow>,
     ) -> Result<u64, PutError> {
         self.prepare_append(inner)?;
-        let mut all = Vec::new();
-        let mut changes = 0;
+
+        let mut all_rows = Vec::new();
+        let mut change_count = 0;
         if let Some(metadata) = self.metadata.get() {
             let unlogged = metadata.changes_pending_state_log.to_vec();
-            changes = unlogged.len();
-            all = metadata.change_rows(unlogged, self.row_limit());
+            change_count = unlogged.len();
+            all_rows = metadata.change_rows(unlogged, self.row_limit());
         }
-        all.extend(rows);
-        let has_barrier = all.iter().any(StateLogRow::is_barrier);
-        let mut last = 0..inner.metadata_end_phy_offset.unwrap_or(0);
-        for body in record::encode(&all, self.record_limit()) {
+        all_rows.extend(rows);
+
+        let has_barrier = all_rows.iter().any(StateLogRow::is_barrier);
+        let mut last_record = 0..inner.metadata_end_phy_offset.unwrap_or(0);
+        for body in record::encode(&all_rows, self.record_limit()) {
             let appended = self.write_record(StateLogRecordKind::Changes, &body)?;
             inner.bytes_since_snapshot += appended.end_phy_offset - appended.phy_offset;
-            last = appended.phy_offset..appended.end_phy_offset;
+            last_record = appended.phy_offset..appended.end_phy_offset;
             if has_barrier {
                 self.last_delete_or_reset_phy_offset
-                    .store(last.start, Ordering::Release);
+                    .store(last_record.start, Ordering::Release);
             }
         }
-        self.mark_metadata_logged(inner, changes, last.end);
-        Ok(last.start)
+
+        self.mark_metadata_logged(inner, change_count, last_record.end);
+        Ok(last_record.start)
     }
 
+    /// Appends a snapshot of the whole state, and attaches the state to it.
     fn write_snapshot(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
-        // It stays set if a part is refused, because the snapshot has taken the unlogged offsets.
+        // The flag stays set if a part is rejected. That is necessary because encoding the snapshot
+        // clears the unlogged offsets.
         inner.needs_snapshot = true;
-        let changes = self.unlogged_metadata_count();
+        let change_count = self.unlogged_metadata_count();
         let bodies = self.encode_snapshot(inner);
-        // A part of it would be useless, and take the room that consumers need.
+
+        // Check for room first: a partial snapshot would be useless, and would take the disk space
+        // that consumers need.
         let size = || bodies.iter().map(Vec::len).sum();
         self.store
             .check_writable(AppendPriorityOnFullDisk::Essential, size)?;
-        let mut extent = None::<Range<u64>>;
-        let mut bytes = 0;
-        for (at, body) in bodies.iter().enumerate() {
-            let kind = if at + 1 == bodies.len() {
+
+        let mut snapshot_range = None::<Range<u64>>;
+        let mut snapshot_bytes = 0;
+        for (index, body) in bodies.iter().enumerate() {
+            let kind = if index + 1 == bodies.len() {
                 StateLogRecordKind::SnapshotEnd
             } else {
                 StateLogRecordKind::SnapshotPart
             };
             let appended = self.write_record(kind, body)?;
-            extent = Some(extent.map_or(appended.phy_offset, |e| e.start)..appended.end_phy_offset);
-            bytes += appended.end_phy_offset - appended.phy_offset;
+            let start = snapshot_range.map_or(appended.phy_offset, |range| range.start);
+            snapshot_range = Some(start..appended.end_phy_offset);
+            snapshot_bytes += appended.end_phy_offset - appended.phy_offset;
             self.last_delete_or_reset_phy_offset
                 .store(appended.phy_offset, Ordering::Release);
         }
-        if let (None, Some(extent)) = (&inner.snapshot_phy_range, &extent) {
-            // Until it is on disk, a backup or a power cut leaves only the files, which must not
-            // get ahead of the log.
-            self.store.wait_flushed(extent.end, FLUSH_TIMEOUT);
+
+        if let (None, Some(snapshot_range)) = (&inner.snapshot_phy_range, &snapshot_range) {
+            // This snapshot attaches the state. Until it is flushed, a backup or a power failure
+            // leaves only the JSON files, which must not get ahead of the log.
+            self.store.wait_flushed(snapshot_range.end, FLUSH_TIMEOUT);
         }
-        let end = extent.as_ref().map_or(0, |e| e.end);
-        self.mark_metadata_logged(inner, changes, end);
+
+        let end = snapshot_range.as_ref().map_or(0, |e| e.end);
+        self.mark_metadata_logged(inner, change_count, end);
         for deletion in &mut inner.pending_deletions {
             deletion.record_end_phy_offset.get_or_insert(end);
             inner.metadata_end_phy_offset = Some(end);
         }
-        self.set_snapshot(inner, extent);
-        (inner.snapshot_bytes, inner.bytes_since_snapshot) = (bytes, 0);
+
+        self.set_snapshot(inner, snapshot_range);
+        inner.snapshot_bytes = snapshot_bytes;
+        inner.bytes_since_snapshot = 0;
         inner.logged_delay_progress = inner.delay_progress.clone();
         inner.needs_snapshot = false;
         Ok(())
     }
 
+    /// Encodes the whole state as the record bodies of a snapshot, and clears the unlogged offsets.
     fn encode_snapshot(&self, inner: &StateLogInner) -> Vec<Vec<u8>> {
-        // Read before the queue ends.
+        // This position must be read before the queue ends.
         let position = self.store.appended_offset();
-        let min = self.store.min_phy_offset();
-        self.deletion_phy_offset_by_topic
-            .write()
-            .retain(|_, at| *at > min);
-        // Deletions come first, because they end the rows before them.
-        let deleted: BTreeMap<String, u64> = self
-            .deletion_phy_offset_by_topic
-            .read()
-            .clone()
-            .into_iter()
-            .collect();
-        let mut rows = StateLogRecordEncoder::new(self.record_limit());
-        rows.extend(
-            deleted
-                .into_iter()
-                .map(|(topic, at)| StateLogRow::TopicDeleted {
-                    topic,
-                    position: Some(at),
-                }),
-        );
+        let log_start = self.store.min_phy_offset();
+        let mut encoder = StateLogRecordEncoder::new(self.record_limit());
+
+        // Deletions come first, because they invalidate the rows before them.
+        self.snapshot_topic_deletions(log_start, &mut encoder);
         if let Some(metadata) = self.metadata.get() {
-            let deleted = inner.topic_deletions_to_append.iter();
-            rows.extend(deleted.map(|topic| StateLogRow::Topics(vec![topic.clone()])));
-            rows.extend(metadata.snapshot_rows(self.row_limit()));
+            let deleted_topics = inner.topic_deletions_to_append.iter();
+            encoder.extend(deleted_topics.map(|topic| StateLogRow::Topics(vec![topic.clone()])));
+            encoder.extend(metadata.snapshot_rows(self.row_limit()));
         }
-        rows.extend(
+
+        encoder.extend(
             inner
                 .delay_progress
                 .rows_since(&DelayLevelAndTimerProgress::default()),
         );
         let modes = self.request_modes.rows();
-        rows.extend(modes.into_iter().map(StateLogRow::RequestMode));
+        encoder.extend(modes.into_iter().map(StateLogRow::RequestMode));
+        self.snapshot_delivered_messages(log_start, &mut encoder);
+
+        // The idle offsets of light queues are read first. One that changes meanwhile moves to the
+        // other offsets, so it is not missed.
+        self.offsets.clear_unlogged();
+        self.snapshot_light_queues(inner, &mut encoder);
+        let offsets = self.offsets.rows(ITEMS_PER_ROW);
+        encoder.extend(offsets.into_iter().map(StateLogRow::Offsets));
+
+        if let Some(locks) = self.locks.get() {
+            encoder.extend(locks.rows().into_iter().map(StateLogRow::QueueLock));
+        }
+        let forks = self.forks.snapshot_rows();
+        encoder.extend(forks.into_iter().map(StateLogRow::Forks));
+        let subscriptions = self.lite_subscriptions.snapshot_rows();
+        encoder.extend(
+            subscriptions
+                .into_iter()
+                .map(StateLogRow::LiteSubscriptions),
+        );
+        self.snapshot_queue_ends(inner, &mut encoder);
+
+        let state_queue = self.store.find_queue(STATE_TOPIC, 0);
+        let first = state_queue.map_or(0, |queue| queue.end_offset());
+        encoder.push(&StateLogRow::SnapshotEnd { first, position });
+        encoder.bodies
+    }
+
+    /// Adds the topic deletions after `log_start` to a snapshot, and forgets the older ones.
+    fn snapshot_topic_deletions(&self, log_start: u64, encoder: &mut StateLogRecordEncoder) {
+        self.deletion_phy_offset_by_topic
+            .write()
+            .retain(|_, position| *position > log_start);
+
+        let sorted_deletions: BTreeMap<String, u64> = self
+            .deletion_phy_offset_by_topic
+            .read()
+            .clone()
+            .into_iter()
+            .collect();
+        for (topic, position) in sorted_deletions {
+            encoder.push(&StateLogRow::TopicDeleted {
+                topic,
+                position: Some(position),
+            });
+        }
+    }
+
+    /// Adds the positions of [delivered](Self::is_delivered) messages from `log_start` on to a
+    /// snapshot, and forgets the older ones.
+    fn snapshot_delivered_messages(&self, log_start: u64, encoder: &mut StateLogRecordEncoder) {
         self.delivered_delayed_phy_offsets
             .write()
-            .retain(|position| *position >= min);
-        let delivered = Vec::from_iter(self.delivered_delayed_phy_offsets.read().iter().copied());
-        let delivered = delivered.chunks(ITEMS_PER_ROW).map(<[u64]>::to_vec);
-        rows.extend(delivered.map(StateLogRow::Delivered));
-        self.offsets.clear_unlogged();
-        // Before the other offsets, among which an idle one is as soon as it changes.
-        self.snapshot_light_queues(inner, &mut rows);
-        let offsets = self.offsets.rows(ITEMS_PER_ROW);
-        rows.extend(offsets.into_iter().map(StateLogRow::Offsets));
-        if let Some(locks) = self.locks.get() {
-            rows.extend(locks.rows().into_iter().map(StateLogRow::QueueLock));
+            .retain(|position| *position >= log_start);
+
+        let positions = Vec::from_iter(self.delivered_delayed_phy_offsets.read().iter().copied());
+        for chunk in positions.chunks(ITEMS_PER_ROW) {
+            encoder.push(&StateLogRow::Delivered(chunk.to_vec()));
         }
-        rows.extend(
-            self.forks
-                .snapshot_rows()
-                .into_iter()
-                .map(StateLogRow::Forks),
-        );
-        let lite = self.lite_subscriptions.snapshot_rows();
-        rows.extend(lite.into_iter().map(StateLogRow::LiteSubscriptions));
+    }
+
+    /// Adds the end of each queue that has ever had a message to a snapshot.
+    fn snapshot_queue_ends(&self, inner: &StateLogInner, encoder: &mut StateLogRecordEncoder) {
         for (topic, queue_ids) in self.store.queues() {
             if inner.is_being_deleted(&topic) {
                 continue;
             }
-            let end = |id| Some(self.store.find_queue(&topic, id)?.end_offset());
+
+            let end_of = |id| Some(self.store.find_queue(&topic, id)?.end_offset());
             let ends: Vec<(i32, Option<i64>)> = queue_ids
                 .into_iter()
-                .map(|id| (id, end(id)))
+                .map(|id| (id, end_of(id)))
                 .filter(|(_, end)| *end != Some(0) && topic != STATE_TOPIC)
                 .collect();
-            let row = |ends: &[_]| StateLogRow::QueueEnds {
-                topic: topic.clone(),
-                ends: ends.to_vec(),
-            };
-            rows.extend(ends.chunks(ITEMS_PER_ROW).map(row));
+
+            for chunk in ends.chunks(ITEMS_PER_ROW) {
+                encoder.push(&StateLogRow::QueueEnds {
+                    topic: topic.clone(),
+                    ends: chunk.to_vec(),
+                });
+            }
         }
-        let queue = self.store.find_queue(STATE_TOPIC, 0);
-        let first = queue.map_or(0, |queue| queue.end_offset());
-        rows.push(&StateLogRow::SnapshotEnd { first, position });
-        rows.bodies
     }
 
     pub(super) fn record_limit(&self) -> usize {
         MAX_RECORD_BYTES.min(self.store.segment_size() / MIN_RECORDS_PER_SEGMENT) as usize
     }
 
-    /// Size of a row with many topics, groups or users. It leaves room for encryption.
+    /// Maximum size of a row with many topics, groups or users. It leaves room for the overhead of
+    /// encryption.
     fn row_limit(&self) -> u64 {
         self.record_limit() as u64 / 2
     }
 
-    /// Waits a moment if the log is busy, so that a large snapshot need not begin again. A Raft log
-    /// may stay busy for as long as it has no majority.
+    /// Appends one state record. If the log is busy, retries for a while, so that a large snapshot
+    /// need not start again. A Raft log is not retried, because it may stay busy for as long as it
+    /// has no majority.
     fn write_record(
         &self,
         kind: StateLogRecordKind,
         body: &[u8],
     ) -> Result<AppendResult, PutError> {
-        let mut retries = if self.store.is_raft_log() {
+        let mut retries_left = if self.store.is_raft_log() {
             0
         } else {
             BUSY_RETRIES
         };
+
         loop {
             let appended = self.append(AppendPriorityOnFullDisk::Essential, None, &[], kind, body);
             self.store.drive();
-            if retries == 0 || !matches!(appended, Err(PutError::Busy(_))) {
+            if retries_left == 0 || !matches!(appended, Err(PutError::Busy(_))) {
                 return appended;
             }
-            retries -= 1;
+
+            retries_left -= 1;
             self.store.request_flush();
             runtime::thread::sleep(BUSY_PAUSE);
         }
     }
 
-    /// Appends messages and a state record behind them. `intent` is the body of one before them.
+    /// Appends `messages`, followed by a state record with `body`. `intent` is the body of another
+    /// state record that precedes the messages.
     fn append(
         &self,
         priority: AppendPriorityOnFullDisk,
@@ -484,7 +566,7 @@ impl StateLog {
         })
     }
 
-    /// Calls `append` with a state record.
+    /// Builds a state record of this kind and with this body, and passes it to `append`.
     pub(super) fn with_record<T>(
         &self,
         kind: StateLogRecordKind,
@@ -495,6 +577,7 @@ impl StateLog {
             tracing::error!(%error, "cannot open the queue of the state log");
             PutError::Busy("the queue of the state log cannot be opened")
         })?;
+
         let mut properties = Vec::new();
         push_property(&mut properties, property::TAGS, kind.tag().as_bytes());
         append(PutMessage {

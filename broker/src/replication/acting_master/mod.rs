@@ -1,13 +1,14 @@
 //! The acting master (`enableSlaveActingMaster` with `enableRemoteEscape`).
 //!
-//! While the master of a group is gone, its slave with the smallest id does the work that only a
-//! master does: delayed messages, timer messages and half messages of transactions that are due go
-//! to other masters of the cluster ([`sender`]). The slave never writes to its own log, so this log
+//! While the master of a group is gone, the slave with the smallest id does the work that only a
+//! master does: it sends due delayed messages, timer messages and half messages of transactions to
+//! other masters of the cluster ([`sender`]). The slave never writes to its own log, so its log
 //! stays a copy of the master's.
 //!
-//! Its progress is in the same metadata that a slave copies from its master: offsets (43), delay
-//! offsets (45) and timers (60). HA_PEER_INFO lists what it has sent beyond these. A returning
-//! master first asks the slave to stop (906), then takes all of that, and only then registers.
+//! The slave records its progress in the metadata that it otherwise copies from its master: offsets
+//! (43), delay offsets (45) and timers (60). HA_PEER_INFO lists what it has sent beyond these
+//! positions. A returning master first asks the slave to stop (906), then copies all of this
+//! progress, and only then registers.
 
 mod rule;
 mod sender;
@@ -71,7 +72,8 @@ impl Service for SlaveActingMasterService {
 }
 
 impl SlaveActingMasterService {
-    /// `None` unless the broker is configured as a slave. Elected members start undecided.
+    /// Creates the service, or returns `None` unless the broker is configured as a slave. Members
+    /// of a group that elects its master start as undecided, so they never get this service.
     pub(crate) fn of_slave(
         state: &Arc<BrokerState>,
         master_services: &Arc<MasterOnlyServices>,
@@ -84,6 +86,7 @@ impl SlaveActingMasterService {
         })
     }
 
+    /// Collects what this slave currently knows about its master.
     fn view(&self) -> ActingMasterDecisionInputs {
         let BrokerState {
             node,
@@ -94,6 +97,7 @@ impl SlaveActingMasterService {
         } = &*self.state;
         let config = node.config();
         let role = node.role.current();
+
         ActingMasterDecisionInputs {
             now: node.clock.monotonic(),
             broker_id: role.broker_id,
@@ -107,7 +111,8 @@ impl SlaveActingMasterService {
         }
     }
 
-    /// The members of the group according to all name servers that answer. Each may lack some.
+    /// The members of the group, merged from all name servers that respond, because each of them
+    /// may lack some. Returns `None` if no name server responds.
     fn members(
         state: &BrokerState,
         client: &RemotingClient,
@@ -115,41 +120,44 @@ impl SlaveActingMasterService {
         let config = state.node.config();
         let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
             .with_timeout(NAMESRV_TIMEOUT);
+
         state.pools.admin_requests.wait(async {
-            let mut found: Option<GroupMemberAddressesByBrokerId> = None;
+            let mut members: Option<GroupMemberAddressesByBrokerId> = None;
             for name_server in admin.name_server_addresses().await.ok()? {
                 // Name servers of 4.x do not know the request for the members of one group (901).
-                let cluster = admin.cluster_info_of(&name_server.to_string()).await;
-                if let Ok(mut cluster) = cluster {
+                if let Ok(mut cluster) = admin.cluster_info_of(&name_server.to_string()).await {
                     let group = cluster.broker_addr_table.remove(&config.broker_name);
-                    let members = found.get_or_insert_default();
-                    members.extend(group.map(|group| group.broker_addrs).unwrap_or_default());
+                    let addresses = group.map(|group| group.broker_addrs).unwrap_or_default();
+                    members.get_or_insert_default().extend(addresses);
                 }
             }
-            found
+            members
         })
     }
 
+    /// Begins to act for the master, unless the master has returned in the meantime.
     fn begin(
         &self,
         view: &ActingMasterDecisionInputs,
         mut members: GroupMemberAddressesByBrokerId,
     ) {
         members.remove(&view.broker_id);
-        let others: Vec<String> = members.into_values().collect();
-        // Another slave may have acted until now.
-        let taken = metadata_sync::merge_slave_progress(
+        let other_addresses: Vec<String> = members.into_values().collect();
+        // Take over the progress of any other slave that has acted for the master until now.
+        let merge = metadata_sync::merge_slave_progress(
             &self.state,
             &self.state.other_masters_client,
-            &others,
+            &other_addresses,
         );
-        self.state.pools.admin_requests.wait(taken);
+        self.state.pools.admin_requests.wait(merge);
+
         if !self.state.acting_master.begin(view.master_returned_at) {
             return;
         }
         tracing::warn!(
             "the master of this group is gone: this slave sends delayed messages, timer messages and half messages to other masters until it is back"
         );
+
         let sender = RemoteEscapeSender::new(&self.state, self.state.other_masters_client.clone());
         if let Err(error) = self
             .master_services
@@ -159,6 +167,7 @@ impl SlaveActingMasterService {
         }
     }
 
+    /// Stops acting for the master, and saves the consumer offsets.
     fn end(&self) {
         self.master_services.stop();
         let metadata = &self.state.metadata;

@@ -1,10 +1,10 @@
-//! Decides whether a slave acts for its master. It knows no clock and no sockets.
+//! Decides whether a slave acts for its master. The rule reads no clock and does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// After a returning master has asked this slave to stop, it registers soon. If it does not within
-/// this time, it is gone again.
+/// How long a returning master may take to register after it has asked this slave to stop. After
+/// that, it is considered gone again.
 const MASTER_RETURN_GRACE: Duration = Duration::from_secs(30);
 
 /// The registered members of the group: address by broker id.
@@ -15,9 +15,9 @@ pub(super) type GroupMemberAddressesByBrokerId = BTreeMap<i64, String>;
 pub(super) struct ActingMasterDecisionInputs {
     pub(super) now: Duration,
     pub(super) broker_id: i64,
-    /// `enableSlaveActingMaster` and `enableRemoteEscape`.
+    /// Whether both `enableSlaveActingMaster` and `enableRemoteEscape` are set.
     pub(super) is_acting_master_enabled: bool,
-    /// A name server names a master, or a master has answered on an open connection.
+    /// Whether a name server reports a master, or a master has responded on an open connection.
     pub(super) has_master: bool,
     /// When a returning master asked this slave to stop.
     pub(super) master_returned_at: Option<Duration>,
@@ -25,7 +25,7 @@ pub(super) struct ActingMasterDecisionInputs {
     pub(super) master_absence_timeout: Duration,
 }
 
-/// What to do now.
+/// Whether a slave begins or stops acting for its master.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ActingMasterDecision {
     /// Begin to act for the master. Contains the members of the group.
@@ -51,20 +51,23 @@ impl MasterAbsenceTracker {
         view: &ActingMasterDecisionInputs,
         members: impl FnOnce() -> Option<GroupMemberAddressesByBrokerId>,
     ) -> ActingMasterDecision {
-        let returns = view
+        let is_master_returning = view
             .master_returned_at
-            .is_some_and(|at| view.now.saturating_sub(at) < MASTER_RETURN_GRACE);
-        if !view.is_acting_master_enabled || view.has_master || returns {
+            .is_some_and(|returned_at| view.now.saturating_sub(returned_at) < MASTER_RETURN_GRACE);
+        if !view.is_acting_master_enabled || view.has_master || is_master_returning {
             self.absent_since = None;
             return self.end();
         }
-        let since = *self.absent_since.get_or_insert(view.now);
-        if view.now.saturating_sub(since) < view.master_absence_timeout {
+
+        let absent_since = *self.absent_since.get_or_insert(view.now);
+        if view.now.saturating_sub(absent_since) < view.master_absence_timeout {
             return ActingMasterDecision::GoOn;
         }
+
         match members() {
             // This slave may be the only one that the name servers do not reach.
             None => ActingMasterDecision::GoOn,
+            // Only the registered member with the smallest id acts.
             Some(members) if members.keys().next() != Some(&view.broker_id) => self.end(),
             Some(_) if self.is_acting_master => ActingMasterDecision::GoOn,
             Some(members) => {
@@ -87,8 +90,8 @@ impl MasterAbsenceTracker {
 mod tests {
     use super::*;
 
-    /// A second, what the slave knows then, the ids that name servers return, and what the slave
-    /// does.
+    /// One step of a scenario: the time in seconds, a change to the slave's view, the broker ids
+    /// that the name servers return, and the expected decision.
     type ScenarioStep<'a> = (
         u64,
         fn(&mut ActingMasterDecisionInputs),
@@ -96,7 +99,7 @@ mod tests {
         &'a str,
     );
 
-    /// Slave 1 in these moments.
+    /// Runs the steps of a scenario for the slave with the id 1.
     fn story(steps: &[ScenarioStep<'_>]) {
         let mut watch = MasterAbsenceTracker::default();
         for (second, change, ids, expected) in steps {
@@ -193,7 +196,7 @@ mod tests {
             (10, alone, Some(&[1]), "begin"),
             (12, returned, Some(&[1]), "end"),
             (41, returned, Some(&[1]), ""),
-            // It did not register.
+            // The master did not register within the grace period.
             (42, returned, Some(&[1]), ""),
             (52, returned, Some(&[1]), "begin"),
         ]);

@@ -20,13 +20,13 @@ use crate::append::remote::{RemoteEscapeDestination, destinations, request};
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of messages that are sent at the same time.
 const MAX_CONCURRENT_SENDS: usize = 64;
-/// A route is asked for again after this time, or when no master has stored a message.
+/// How long a cached route is used. It is also dropped when no master could store a message.
 const ROUTE_TTL: Duration = Duration::from_secs(10);
-/// Limit of remembered routes.
+/// The maximum number of cached routes.
 const MAX_ROUTES: usize = 10_000;
 
-/// Whether the message is stored. A master also answers so if only its disk or its slaves were
-/// slow.
+/// Whether a response code means that the message is stored. That includes the codes with which a
+/// master reports a slow disk, or slow or missing slaves.
 fn is_stored(code: i32) -> bool {
     matches!(
         code,
@@ -37,7 +37,7 @@ fn is_stored(code: i32) -> bool {
     )
 }
 
-/// See the description of this file.
+/// Sends the due messages of an acting master to other masters of the cluster.
 pub(super) struct RemoteEscapeSender {
     admin: AdminClient,
     namesrv_client: AdminClient,
@@ -66,96 +66,99 @@ impl RemoteEscapeSender {
         }
     }
 
+    /// The queues on other masters that can store messages of a topic, from the cache if possible.
     async fn find_destinations(
         &self,
         topic: &str,
     ) -> Result<Vec<RemoteEscapeDestination>, AdminError> {
-        let known = self.cached_destinations_by_topic.lock().get(topic).cloned();
-        if let Some((asked, known)) = known
-            && asked.elapsed() < ROUTE_TTL
+        let cached_route = self.cached_destinations_by_topic.lock().get(topic).cloned();
+        if let Some((fetched_at, cached_destinations)) = cached_route
+            && fetched_at.elapsed() < ROUTE_TTL
         {
-            return Ok(known);
+            return Ok(cached_destinations);
         }
+
         let route = self.namesrv_client.topic_route(topic).await?;
-        let found = route.map_or_else(Vec::new, |route| destinations(&route, &self.broker_name));
-        let mut routes = self.cached_destinations_by_topic.lock();
-        if routes.len() >= MAX_ROUTES {
-            routes.clear();
+        let new_destinations =
+            route.map_or_else(Vec::new, |route| destinations(&route, &self.broker_name));
+
+        let mut cache = self.cached_destinations_by_topic.lock();
+        if cache.len() >= MAX_ROUTES {
+            cache.clear();
         }
-        routes.insert(topic.to_owned(), (Instant::now(), found.clone()));
-        Ok(found)
+        cache.insert(topic.to_owned(), (Instant::now(), new_destinations.clone()));
+        Ok(new_destinations)
     }
 
-    /// Tries one master after the other.
+    /// Sends a message to one destination after the other, until a master has stored it.
     async fn send_one(
         &self,
         message: &EscapeMessage<'_>,
-        to: &[RemoteEscapeDestination],
+        destinations: &[RemoteEscapeDestination],
     ) -> Result<(), EscapeError> {
-        let mut last = None;
-        for to in to {
-            let response = self
-                .admin
-                .invoke(
-                    &to.address,
-                    request(message, to, &self.default_producer_group, None),
-                )
-                .await;
+        let mut last_error = None;
+        for destination in destinations {
+            let command = request(message, destination, &self.default_producer_group, None);
+            let response = self.admin.invoke(&destination.address, command).await;
             match response {
                 Ok(response) if is_stored(response.code) => return Ok(()),
                 Ok(response) => {
-                    last = Some(EscapeError::Refused {
-                        broker_name: to.broker_name.clone(),
+                    last_error = Some(EscapeError::Refused {
+                        broker_name: destination.broker_name.clone(),
                         code: response.code,
                         remark: response.remark.unwrap_or_default(),
                     });
                 }
                 Err(error) => {
-                    last = Some(EscapeError::NoResponse {
-                        broker_name: to.broker_name.clone(),
+                    last_error = Some(EscapeError::NoResponse {
+                        broker_name: destination.broker_name.clone(),
                         error: Box::new(error),
                     });
                 }
             }
         }
+
+        // No master has stored the message, so the cached route may be stale.
         self.cached_destinations_by_topic
             .lock()
             .remove(message.topic);
-        Err(last.unwrap_or_else(|| EscapeError::NoDestination {
+        Err(last_error.unwrap_or_else(|| EscapeError::NoDestination {
             topic: message.topic.to_owned(),
         }))
+    }
+
+    /// Sends the messages concurrently, and returns the outcome of each.
+    async fn send_batch(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), EscapeError>> {
+        let mut routes = HashMap::new();
+        for message in messages {
+            if !routes.contains_key(message.topic) {
+                let route = self.find_destinations(message.topic).await;
+                routes.insert(message.topic, route.map_err(Arc::new));
+            }
+        }
+
+        // The requests are written in this order, and our brokers also store them in this order.
+        join_all(messages.iter().map(|message| {
+            let route = &routes[message.topic];
+            async move {
+                match route {
+                    Ok(destinations) => self.send_one(message, destinations).await,
+                    Err(error) => Err(EscapeError::Route {
+                        topic: message.topic.to_owned(),
+                        error: Arc::clone(error),
+                    }),
+                }
+            }
+        }))
+        .await
     }
 }
 
 impl EscapeBridge for RemoteEscapeSender {
     fn send(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), EscapeError>> {
         let mut outcomes = Vec::with_capacity(messages.len());
-        for messages in messages.chunks(MAX_CONCURRENT_SENDS) {
-            let sent = self.runtime.block_on(async {
-                let mut destinations = HashMap::new();
-                for message in messages {
-                    if !destinations.contains_key(message.topic) {
-                        let found = self.find_destinations(message.topic).await;
-                        destinations.insert(message.topic, found.map_err(Arc::new));
-                    }
-                }
-                // The requests are written in this order, and our brokers also store them in this
-                // order.
-                join_all(messages.iter().map(|message| {
-                    let to = &destinations[message.topic];
-                    async move {
-                        match to {
-                            Ok(to) => self.send_one(message, to).await,
-                            Err(error) => Err(EscapeError::Route {
-                                topic: message.topic.to_owned(),
-                                error: Arc::clone(error),
-                            }),
-                        }
-                    }
-                }))
-                .await
-            });
-            outcomes.extend(sent);
+        for batch in messages.chunks(MAX_CONCURRENT_SENDS) {
+            outcomes.extend(self.runtime.block_on(self.send_batch(batch)));
         }
         outcomes
     }

@@ -9,26 +9,27 @@ use broker_raft::message::RaftPeerMessageType;
 
 const MAGIC: &[u8; 4] = b"RCDL";
 const VERSION: u8 = 2;
-/// Length of magic, version and length field.
+/// The length of the head of a greeting: the magic, the version and the length field.
 pub(super) const HEAD: usize = 7;
-/// Limit of the bytes of all fields, far above what they need.
+/// The maximum total size of the fields, in bytes. It is far above what they need.
 pub(super) const MAX_FIELDS_BYTES: usize = 4096;
 
+// The numbers of the fields.
 const ID: u8 = 1;
 const GROUP: u8 = 2;
 const ADDRESS: u8 = 3;
 const SEGMENT_SIZE: u8 = 4;
 const SYNC_FLUSH: u8 = 5;
-const LANE: u8 = 6;
+const CHANNEL: u8 = 6;
 
 /// Identity and settings of a member, as it sends them to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftHandshakeMemberInfo {
     /// The member's id.
     pub id: u64,
-    /// `dLegerGroup`.
+    /// The name of the member's group (`dLegerGroup`).
     pub dledger_group: String,
-    /// `host:port` of its main port.
+    /// The `host:port` of the member's main port.
     pub address: String,
     /// `mappedFileSizeCommitLog`. It determines where a frame lies in the log, so it must be equal
     /// on all members.
@@ -38,22 +39,22 @@ pub struct RaftHandshakeMemberInfo {
 }
 
 /// What a connection is for. Entries can take long to transmit, so small messages have a connection
-/// of their own and do not wait behind them.
+/// of their own and do not queue after them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RaftChannelKind {
-    /// Messages without frames: heartbeats, votes, answers.
-    Words,
+    /// Messages without frames: heartbeats, votes and responses.
+    Control,
     /// Entries, and messages that must stay in order with them.
     Entries,
 }
 
 impl RaftChannelKind {
-    pub(super) const ALL: [Self; 2] = [Self::Words, Self::Entries];
+    pub(super) const ALL: [Self; 2] = [Self::Control, Self::Entries];
 
     pub(super) fn of(kind: RaftPeerMessageType) -> Self {
         match kind {
             RaftPeerMessageType::Append | RaftPeerMessageType::Snapshot => Self::Entries,
-            _ => Self::Words,
+            _ => Self::Control,
         }
     }
 }
@@ -63,17 +64,19 @@ pub(super) fn encode(identity: &RaftHandshakeMemberInfo, channel: RaftChannelKin
     let mut out = MAGIC.to_vec();
     out.push(VERSION);
     out.extend_from_slice(&[0; 2]);
-    let mut fact = |what: u8, value: &[u8]| {
-        let value = &value[..value.len().min(usize::from(u8::MAX))];
-        out.extend_from_slice(&[what, value.len() as u8]);
-        out.extend_from_slice(value);
+
+    let mut put_field = |number: u8, value: &[u8]| {
+        let truncated = &value[..value.len().min(usize::from(u8::MAX))];
+        out.extend_from_slice(&[number, truncated.len() as u8]);
+        out.extend_from_slice(truncated);
     };
-    fact(ID, &identity.id.to_be_bytes());
-    fact(GROUP, identity.dledger_group.as_bytes());
-    fact(ADDRESS, identity.address.as_bytes());
-    fact(SEGMENT_SIZE, &identity.segment_size.to_be_bytes());
-    fact(SYNC_FLUSH, &[identity.sync_flush.into()]);
-    fact(LANE, &[channel as u8]);
+    put_field(ID, &identity.id.to_be_bytes());
+    put_field(GROUP, identity.dledger_group.as_bytes());
+    put_field(ADDRESS, identity.address.as_bytes());
+    put_field(SEGMENT_SIZE, &identity.segment_size.to_be_bytes());
+    put_field(SYNC_FLUSH, &[identity.sync_flush.into()]);
+    put_field(CHANNEL, &[channel as u8]);
+
     let length = (out.len() - HEAD) as u16;
     out[HEAD - 2..HEAD].copy_from_slice(&length.to_be_bytes());
     out
@@ -100,7 +103,7 @@ pub(crate) enum RaftPeerHandshakeError {
     SegmentSize(RaftPeerSegmentSizeMismatch),
 }
 
-/// Another member has log files of another size.
+/// Another member's log files have a different size than this member's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{} has mappedFileSizeCommitLog={peer_segment_bytes} and this member {own_segment_bytes}: their logs cannot be equal",
@@ -112,37 +115,45 @@ pub struct RaftPeerSegmentSizeMismatch {
     pub(super) own_segment_bytes: u64,
 }
 
-/// Length of the fields that follow this head.
+/// Validates the head of a greeting, and returns the length of the fields that follow it.
 pub(crate) fn length(head: [u8; HEAD]) -> Result<usize, RaftPeerHandshakeError> {
-    let length = usize::from(u16::from_be_bytes([head[5], head[6]]));
-    match head {
-        _ if !head.starts_with(MAGIC) => Err(RaftPeerHandshakeError::WrongMagic),
-        [.., version, _, _] if version != VERSION => Err(RaftPeerHandshakeError::WrongVersion),
-        _ if length > MAX_FIELDS_BYTES => Err(RaftPeerHandshakeError::TooLong),
-        _ => Ok(length),
+    let [.., version, length_high, length_low] = head;
+    if !head.starts_with(MAGIC) {
+        return Err(RaftPeerHandshakeError::WrongMagic);
     }
+    if version != VERSION {
+        return Err(RaftPeerHandshakeError::WrongVersion);
+    }
+
+    let length = usize::from(u16::from_be_bytes([length_high, length_low]));
+    if length > MAX_FIELDS_BYTES {
+        return Err(RaftPeerHandshakeError::TooLong);
+    }
+    Ok(length)
 }
 
-/// Decodes the fields: who connects, and for what. `None` if a field is missing or invalid.
-pub(crate) fn decode(mut facts: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftChannelKind)> {
+/// Decodes the fields of a greeting: the member that connects, and the purpose of the connection.
+/// Returns `None` if a field is missing or invalid.
+pub(crate) fn decode(mut fields: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftChannelKind)> {
     let mut id = None;
     let mut group = None;
     let mut address = None;
     let mut segment_size = None;
     let mut sync_flush = None;
     let mut channel = None;
-    let number = |value: &[u8]| Some(u64::from_be_bytes(value.try_into().ok()?));
-    let word = |value: &[u8]| String::from_utf8(value.to_vec()).ok();
-    while let [what, length, rest @ ..] = facts {
-        let (value, behind) = rest.split_at_checked(usize::from(*length))?;
-        facts = behind;
-        match *what {
-            ID => id = number(value),
-            GROUP => group = word(value),
-            ADDRESS => address = word(value),
-            SEGMENT_SIZE => segment_size = number(value),
+
+    let parse_u64 = |value: &[u8]| Some(u64::from_be_bytes(value.try_into().ok()?));
+    let parse_text = |value: &[u8]| String::from_utf8(value.to_vec()).ok();
+    while let [field_number, length, rest @ ..] = fields {
+        let (value, next_fields) = rest.split_at_checked(usize::from(*length))?;
+        fields = next_fields;
+        match *field_number {
+            ID => id = parse_u64(value),
+            GROUP => group = parse_text(value),
+            ADDRESS => address = parse_text(value),
+            SEGMENT_SIZE => segment_size = parse_u64(value),
             SYNC_FLUSH => sync_flush = Some(value == [1]),
-            LANE => {
+            CHANNEL => {
                 channel = RaftChannelKind::ALL
                     .into_iter()
                     .find(|channel| value == [*channel as u8])
@@ -150,6 +161,7 @@ pub(crate) fn decode(mut facts: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftC
             _ => {}
         }
     }
+
     let identity = RaftHandshakeMemberInfo {
         id: id.filter(|id| *id != 0)?,
         dledger_group: group?,
@@ -157,7 +169,7 @@ pub(crate) fn decode(mut facts: &[u8]) -> Option<(RaftHandshakeMemberInfo, RaftC
         segment_size: segment_size?,
         sync_flush: sync_flush?,
     };
-    facts.is_empty().then_some((identity, channel?))
+    fields.is_empty().then_some((identity, channel?))
 }
 
 #[cfg(test)]
@@ -194,10 +206,10 @@ mod tests {
 
     #[test]
     fn a_fact_that_nobody_knows_yet_is_passed_over_and_a_missing_one_is_not() {
-        let bytes = encode(&identity(), RaftChannelKind::Words);
+        let bytes = encode(&identity(), RaftChannelKind::Control);
         let facts = &bytes[HEAD..];
         let more = [facts, &[200, 3, 1, 2, 3]].concat();
-        assert_eq!(decode(&more), Some((identity(), RaftChannelKind::Words)));
+        assert_eq!(decode(&more), Some((identity(), RaftChannelKind::Control)));
         let channel = facts.len() - 3;
         assert_eq!(decode(&facts[..channel]), None);
         assert_eq!(decode(&facts[10..]), None, "no id");
@@ -207,7 +219,7 @@ mod tests {
     fn what_is_no_member_is_told_by_its_first_bytes() {
         let head = |bytes: &[u8]| length(bytes[..HEAD].try_into().unwrap());
         assert!(head(b"GET / HTTP/1.1").is_err());
-        let mut bytes = encode(&identity(), RaftChannelKind::Words);
+        let mut bytes = encode(&identity(), RaftChannelKind::Control);
         assert!(head(&bytes).is_ok());
         bytes[5] = 0xff;
         assert!(head(&bytes).is_err(), "too long");

@@ -1,4 +1,4 @@
-//! Detects a group thread that hangs.
+//! Detects that the thread of a dledger member (the group's thread) hangs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use runtime::sync::{Condvar, Mutex, MutexGuard};
 use tokio::time::Instant;
 
-/// Notes when the group's thread last finished a loop, so that other threads can see whether it
-/// hangs.
+/// Records when the group's thread last finished an iteration of its loop, so that other threads
+/// can see whether it hangs.
 pub(super) struct RaftDriverWatchdog {
-    /// The group's thread hangs if it has not finished a loop for this long.
+    /// The group's thread is considered stalled if it has not finished an iteration for this long.
     stall_timeout: Duration,
     started_at: Instant,
     last_loop_finished_at_ms: AtomicU64,
@@ -35,37 +35,38 @@ impl RaftDriverWatchdog {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Notes that the thread has finished a loop.
+    /// Records that the group's thread has finished an iteration of its loop.
     pub(super) fn beat(&self) {
         self.last_loop_finished_at_ms
             .store(self.now_ms(), Ordering::Release);
     }
 
-    /// Whether the thread hangs.
+    /// Whether the group's thread hangs.
     pub(super) fn is_stalled(&self) -> bool {
         let last = self.last_loop_finished_at_ms.load(Ordering::Acquire);
         Duration::from_millis(self.now_ms().saturating_sub(last)) >= self.stall_timeout
     }
 
-    /// Whether the broker lost its role meanwhile. While the guard is held, no other thread can
-    /// take the role away.
+    /// Locks the flag that says whether the broker lost its role because the group's thread hung.
+    /// While the guard is held, no other thread can take the role away.
     pub(super) fn deposed(&self) -> MutexGuard<'_, bool> {
         self.has_stepped_down_on_stall.lock()
     }
 
-    /// Notes that the thread has ended.
+    /// Records that the group's thread has ended.
     pub(super) fn end(&self) {
         *self.is_stopped.lock() = true;
         self.stop_signal.notify_all();
     }
 
-    /// Waits for this time, or until the thread ends; returns true if it has ended.
-    pub(super) fn ended_within(&self, time: Duration) -> bool {
-        let mut ended = self.is_stopped.lock();
-        if !*ended {
-            self.stop_signal.wait_for(&mut ended, time);
+    /// Waits until the group's thread ends, but at most for `timeout`. Returns whether it has
+    /// ended.
+    pub(super) fn ended_within(&self, timeout: Duration) -> bool {
+        let mut is_stopped = self.is_stopped.lock();
+        if !*is_stopped {
+            self.stop_signal.wait_for(&mut is_stopped, timeout);
         }
-        *ended
+        *is_stopped
     }
 }
 

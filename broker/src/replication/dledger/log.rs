@@ -1,4 +1,4 @@
-//! The CommitLog as the Raft log of the group, and the file of the member's state.
+//! The CommitLog as the Raft log of the group, and the member's state file.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -21,41 +21,42 @@ use store::{
 };
 use tokio::time::Instant;
 
-/// Limit for the flush at start of what the log contains.
+/// How long the flush of the existing log may take at startup.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time to wait for a slow disk before entries of the leader are refused. After such a wait the
-/// member refuses at once for the same time, because heartbeats and votes cannot be handled while
-/// it waits.
+/// How long to wait for a slow disk before the leader's entries are rejected.
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
+/// After a wait for the disk, entries are rejected without waiting for this long, because the
+/// member cannot handle heartbeats and votes while it waits.
 const CAPACITY_BACKOFF: Duration = Duration::from_millis(200);
 
-// The store changes these kinds when it restores a log.
+// The store rewrites these entry kinds when it restores a log, so its numbers must match ours.
 const _: () = assert!(
     RaftEntryKind::Empty as u32 == RaftFrameHeader::EMPTY
         && RaftEntryKind::Change as u32 == RaftFrameHeader::CHANGE
 );
 
-fn failed(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+fn io_error(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(error)
 }
 
-/// The store as the log of a group. Frames that the send path appended and that are not yet entries
-/// lie behind the last entry.
+/// The store as the Raft log of a group. Frames that the send path has appended, and that are not
+/// yet entries, lie after the last entry.
 pub struct RaftCommitLog {
     store: Arc<MessageStore>,
-    /// Whether an entry counts as persisted when it is flushed, or already when it is written.
+    /// Whether an entry is persisted only when it is flushed, rather than when it is written.
     sync_flush: bool,
     last_index: u64,
-    /// Index and end of entries that were not persisted at the last check, in ascending order.
+    /// The index and the end position of each entry that was not persisted at the last check, in
+    /// ascending order.
     unpersisted_ends_by_index: VecDeque<(u64, u64)>,
-    /// While there is no room: the time of the last wait for it.
+    /// When the member last waited for room in the store. `None` while there is room.
     last_waited_for_space_at: Option<Instant>,
     read_error_throttle: RefCell<LogThrottle>,
 }
 
 impl RaftCommitLog {
-    /// Wraps a store that was just opened. It first flushes what the log contains, so that all of
-    /// it counts as persisted.
+    /// Wraps a store that was just opened. With `sync_flush` it first flushes the log, so that all
+    /// existing entries are persisted.
     pub fn new(store: Arc<MessageStore>, sync_flush: bool) -> io::Result<Self> {
         let end = store.written_offset();
         if sync_flush && !store.wait_flushed(end, FLUSH_TIMEOUT) {
@@ -71,10 +72,11 @@ impl RaftCommitLog {
         })
     }
 
-    /// The member learns only that an entry cannot be read, so the cause is logged here.
-    fn ok_or_log<T>(&self, index: u64, read: Result<Option<T>, StoreError>) -> Option<T> {
-        read.unwrap_or_else(|error| {
-            let error = store::error_chain(&error);
+    /// Converts a failed read of an entry to `None`. The Raft member does not learn the cause, so
+    /// it is logged here.
+    fn ok_or_log<T>(&self, index: u64, result: Result<Option<T>, StoreError>) -> Option<T> {
+        result.unwrap_or_else(|store_error| {
+            let error = store::error_chain(&store_error);
             let mut throttle = self.read_error_throttle.borrow_mut();
             if throttle.record_failure(Instant::now(), &error) {
                 tracing::error!(index, error, "cannot read an entry of the Raft log");
@@ -83,7 +85,8 @@ impl RaftCommitLog {
         })
     }
 
-    fn mark(&self) -> u64 {
+    /// The position up to which the log is persisted.
+    fn persisted_offset(&self) -> u64 {
         if self.sync_flush {
             self.store.flushed_offset()
         } else {
@@ -91,12 +94,13 @@ impl RaftCommitLog {
         }
     }
 
-    fn added(&mut self, index: u64, end: u64) {
-        let mark = self.mark();
+    /// Records a new last entry, and forgets the entries that have been persisted meanwhile.
+    fn record_append(&mut self, index: u64, end: u64) {
+        let persisted_offset = self.persisted_offset();
         while self
             .unpersisted_ends_by_index
             .front()
-            .is_some_and(|e| e.1 <= mark)
+            .is_some_and(|&(_, entry_end)| entry_end <= persisted_offset)
         {
             self.unpersisted_ends_by_index.pop_front();
         }
@@ -104,10 +108,11 @@ impl RaftCommitLog {
         self.unpersisted_ends_by_index.push_back((index, end));
     }
 
+    /// The header of an entry's frame. Fails if the log does not contain exactly this entry.
     fn frame(&self, entry: &RaftEntryDescriptor) -> io::Result<RaftFrameHeader> {
         self.store
             .frame(entry.index)
-            .map_err(failed)?
+            .map_err(io_error)?
             .filter(|f| f.term == entry.term && f.phy_offset == entry.phy_offset)
             .ok_or_else(|| io::Error::other(format!("entry {} is not in the log", entry.index)))
     }
@@ -150,7 +155,7 @@ impl RaftEntryLog for RaftCommitLog {
 
     fn read(&self, entry: &RaftEntryDescriptor, out: &mut Vec<u8>) -> io::Result<()> {
         let frame = self.frame(entry)?;
-        self.store.read_frame(&frame, out).map_err(failed)
+        self.store.read_frame(&frame, out).map_err(io_error)
     }
 
     fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>> {
@@ -175,23 +180,26 @@ impl RaftEntryLog for RaftCommitLog {
             // Writing what is appended frees room in the tail ring.
             self.store.drive();
         }
-        let rests = self
+
+        let is_backing_off = self
             .last_waited_for_space_at
-            .is_some_and(|at| at.elapsed() < CAPACITY_BACKOFF);
-        if !self.store.has_capacity(bytes) && !rests {
+            .is_some_and(|waited_at| waited_at.elapsed() < CAPACITY_BACKOFF);
+        if !self.store.has_capacity(bytes) && !is_backing_off {
             self.store
                 .wait_flushed(self.store.written_offset(), CAPACITY_WAIT_TIMEOUT);
         }
+
         if self.store.has_capacity(bytes) {
             self.last_waited_for_space_at = None;
             return true;
         }
+
         if self.last_waited_for_space_at.is_none() {
             tracing::warn!(
                 "entries of the leader are refused: the disk is full, or too far behind"
             );
         }
-        if !rests {
+        if !is_backing_off {
             self.last_waited_for_space_at = Some(Instant::now());
         }
         false
@@ -201,10 +209,12 @@ impl RaftEntryLog for RaftCommitLog {
         let header = RaftFrameHeader::parse(frame).ok_or(io::ErrorKind::InvalidData)?;
         if !self.store.is_following() {
             self.store.close_gate();
-            self.store.follow_log().map_err(failed)?;
+            self.store.follow_log().map_err(io_error)?;
         }
-        self.store.append_received(&header, frame).map_err(failed)?;
-        self.added(entry.index, entry.end());
+        self.store
+            .append_received(&header, frame)
+            .map_err(io_error)?;
+        self.record_append(entry.index, entry.end());
         Ok(())
     }
 
@@ -218,14 +228,16 @@ impl RaftEntryLog for RaftCommitLog {
         let frame = self
             .store
             .append_entry(term, u32::from(kind as u8), payload)
-            .map_err(failed)?;
+            .map_err(io_error)?;
+
         if frame.index != index {
             return Err(io::Error::other(format!(
                 "entry {index} was appended as entry {}",
                 frame.index
             )));
         }
-        self.added(index, frame.end());
+
+        self.record_append(index, frame.end());
         Ok(RaftEntryDescriptor {
             index,
             term,
@@ -242,21 +254,22 @@ impl RaftEntryLog for RaftCommitLog {
                 entry.index, self.last_index
             )));
         }
-        // The thread that appends this frame has counted it already and may still be copying its
-        // bytes.
+        // The thread that appends this frame has already assigned its index, but may still be
+        // copying its bytes.
         self.store.wait_appended(entry.end());
-        self.added(entry.index, entry.end());
+        self.record_append(entry.index, entry.end());
         Ok(())
     }
 
     fn truncate_from(&mut self, index: u64) -> io::Result<()> {
         self.store.close_gate();
-        self.store.truncate_from(index).map_err(failed)?;
+        self.store.truncate_from(index).map_err(io_error)?;
         self.last_index = self.last_index.min(index.saturating_sub(1));
+
         while self
             .unpersisted_ends_by_index
             .back()
-            .is_some_and(|e| e.0 >= index)
+            .is_some_and(|&(entry_index, _)| entry_index >= index)
         {
             self.unpersisted_ends_by_index.pop_back();
         }
@@ -268,25 +281,25 @@ impl RaftEntryLog for RaftCommitLog {
             index: base.index,
             term: base.term,
         };
-        retry_on_shortage(|| self.store.start_after(entry, base.phy_offset)).map_err(failed)?;
+        retry_on_shortage(|| self.store.start_after(entry, base.phy_offset)).map_err(io_error)?;
         self.last_index = base.index;
         self.unpersisted_ends_by_index.clear();
         Ok(())
     }
 
     fn persisted(&self) -> u64 {
-        let mark = self.mark();
-        let done = self
+        let persisted_offset = self.persisted_offset();
+        let persisted_count = self
             .unpersisted_ends_by_index
-            .partition_point(|e| e.1 <= mark);
-        match self.unpersisted_ends_by_index.get(done) {
+            .partition_point(|&(_, end)| end <= persisted_offset);
+        match self.unpersisted_ends_by_index.get(persisted_count) {
             Some((index, _)) => index - 1,
             None => self.last_index,
         }
     }
 }
 
-/// Gives each frame of the send path its place in the group's log.
+/// Assigns each frame of the send path its index in the group's log.
 pub(super) struct RaftEntryIndexAssigner {
     pub(super) gate: Arc<RaftProposalIndexAssigner>,
     pub(super) wake_raft_driver: Box<dyn Fn() + Send + Sync>,
@@ -294,7 +307,7 @@ pub(super) struct RaftEntryIndexAssigner {
 
 impl RaftFrameAppendHook for RaftEntryIndexAssigner {
     fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError> {
-        let stamped = self
+        let assignment = self
             .gate
             .stamp_as(
                 entry.term,
@@ -303,7 +316,7 @@ impl RaftFrameAppendHook for RaftEntryIndexAssigner {
                 position,
                 len,
             )
-            .map_err(|why| match why {
+            .map_err(|rejection| match rejection {
                 RaftProposalRejection::NotLeader | RaftProposalRejection::Paused => {
                     PutError::NotLeader
                 }
@@ -311,7 +324,8 @@ impl RaftFrameAppendHook for RaftEntryIndexAssigner {
                     "too many messages are waiting for the other members of the group",
                 ),
             })?;
-        if stamped.must_wake_raft_thread {
+
+        if assignment.must_wake_raft_thread {
             (self.wake_raft_driver)();
         }
         Ok(())
@@ -333,24 +347,25 @@ pub struct PersistedRaftState {
 
 impl PersistedRaftState {
     /// Whether the log, which ended at `end` when it was opened, may lack entries that this member
-    /// acknowledged. That is so if they were only in memory when the machine went down, or if
+    /// acknowledged. That is the case if they were only in memory when the machine went down, or if
     /// entries known to be committed are missing. The store's own files do not show this: they are
     /// synced later than a vote, and they do not contain the flush mode.
-    pub fn may_have_lost(&self, last_stop: LastShutdown, end: u64) -> bool {
-        let memory_lost = match last_stop {
+    pub fn may_have_lost(&self, last_shutdown: LastShutdown, end: u64) -> bool {
+        let is_memory_lost = match last_shutdown {
             LastShutdown::Clean => false,
             LastShutdown::Killed => !store::is_same_boot(&self.os_boot_id),
             LastShutdown::PowerLost => true,
         };
-        (memory_lost && !self.sync_flush) || end < self.committed_phy_offset
+        (is_memory_lost && !self.sync_flush) || end < self.committed_phy_offset
     }
 }
 
-/// The file `state` in the directory of the log. It has the hard state, which is synced before any
-/// message that depends on it is sent. It also has a position up to which the log was committed, so
-/// that a restart need not rebuild the queues before it.
+/// The file `state` in the directory of the log. It contains the hard state, which is synced before
+/// any message that depends on it is sent. It also contains a position up to which the log was
+/// committed, so that a restart need not rebuild the queues before that position.
 ///
-/// | committed position 8 | boot id 16 | SYNC_FLUSH 1 | hard state |
+/// Layout: the committed position (8 bytes), the boot id (16 bytes), whether the flush mode is
+/// SYNC_FLUSH (1 byte), and the hard state.
 pub struct RaftStateFile {
     directory: PathBuf,
     file: DoubleBufferedFile,
@@ -365,13 +380,14 @@ fn state_path(directory: &Path) -> PathBuf {
 }
 
 impl RaftStateFile {
-    /// `committed`, a position in `store`, is read at each save. `flushed` says whether this member
-    /// acknowledges only entries that are on disk.
+    /// Creates a writer for the state file in `directory`. Each save reads the committed position
+    /// of `store` from `committed`. `is_sync_flush` says whether this member acknowledges only
+    /// entries that are on disk.
     pub fn new(
         directory: &Path,
         committed: Arc<AtomicU64>,
         store: Arc<MessageStore>,
-        flushed: bool,
+        is_sync_flush: bool,
     ) -> Self {
         Self {
             directory: directory.to_owned(),
@@ -379,55 +395,61 @@ impl RaftStateFile {
             committed_phy_offset: committed,
             store,
             os_boot_id: store::boot_id(),
-            sync_flush: flushed,
+            sync_flush: is_sync_flush,
         }
     }
 
-    /// Reads the state file of this directory; `None` without a file.
+    /// Reads the state file in this directory. Returns `None` if there is none.
     pub fn load(directory: &Path) -> io::Result<Option<PersistedRaftState>> {
         let path = state_path(directory);
-        let damaged = || {
+        let corruption_error = || {
             io::Error::other(format!(
                 "{} is damaged: empty the member's volume, and it rejoins",
                 path.display()
             ))
         };
         match DoubleBufferedFile::read(&path) {
-            Ok(Some(bytes)) => decode(&bytes).map(Some).ok_or_else(damaged),
+            Ok(Some(bytes)) => decode(&bytes).map(Some).ok_or_else(corruption_error),
             Ok(None) => Ok(None),
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(damaged()),
+            Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(corruption_error()),
             Err(e) => Err(e),
         }
     }
 }
 
+/// Decodes the content of a [`RaftStateFile`]. Returns `None` if it is corrupted.
 pub(crate) fn decode(bytes: &[u8]) -> Option<PersistedRaftState> {
     let (position, rest) = bytes.split_first_chunk::<8>()?;
     let (boot_id, rest) = rest.split_first_chunk::<16>()?;
-    let (flushed, state) = rest.split_first_chunk::<1>()?;
+    let (flush_mode, state) = rest.split_first_chunk::<1>()?;
     Some(PersistedRaftState {
         hard_state: HardState::decode(state)?,
         committed_phy_offset: u64::from_be_bytes(*position),
         os_boot_id: *boot_id,
-        sync_flush: flushed == &[1],
+        sync_flush: flush_mode == &[1],
     })
 }
 
 impl HardStateStore for RaftStateFile {
     fn save(&mut self, state: &HardState) -> io::Result<()> {
         // The other members may have committed entries that are only in this member's memory. If a
-        // power cut takes them, that must not look like the loss of entries that this member
+        // power cut destroys them, that must not look like the loss of entries that this member
         // acknowledged.
-        let kept = if self.sync_flush {
+        let persisted_offset = if self.sync_flush {
             self.store.flushed_offset()
         } else {
             self.store.written_offset()
         };
-        let committed = self.committed_phy_offset.load(Ordering::Acquire).min(kept);
+        let committed = self
+            .committed_phy_offset
+            .load(Ordering::Acquire)
+            .min(persisted_offset);
+
         let mut bytes = committed.to_be_bytes().to_vec();
         bytes.extend_from_slice(&self.os_boot_id);
         bytes.push(u8::from(self.sync_flush));
         bytes.extend_from_slice(&state.encode());
+
         fs::create_dir_all(&self.directory)?;
         retry_on_shortage(|| self.file.save(&bytes))
     }
@@ -473,7 +495,7 @@ mod tests {
     }
 
     /// The other members may have committed more than this member has on disk. Losing that in a
-    /// power cut does not make the member doubtful.
+    /// power cut must not make the member suspect a loss of acknowledged entries.
     #[test]
     fn no_more_is_said_to_be_committed_than_this_member_promised_itself() {
         let dir = tempfile::tempdir().unwrap();

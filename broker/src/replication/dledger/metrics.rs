@@ -1,6 +1,6 @@
 //! The group's rows in `/metrics` and in the runtime information.
 
-use protocol::body::DLedgerState;
+use protocol::body::{DLedgerMember, DLedgerState};
 use remoting::metrics::MetricsPage;
 
 use super::service::DLedgerHandle;
@@ -9,6 +9,7 @@ impl DLedgerHandle {
     /// Appends the metrics of this member.
     pub(crate) fn write_metrics(&self, page: &mut MetricsPage) {
         let report = self.report();
+
         let states = [
             DLedgerState::Follower,
             DLedgerState::Candidate,
@@ -16,16 +17,17 @@ impl DLedgerHandle {
             DLedgerState::Learner,
             DLedgerState::Removed,
         ];
-        let states = states.map(|state| {
+        let state_rows = states.map(|state| {
             let name = state.to_string().to_lowercase();
             (vec![("state", name)], i64::from(state == report.state))
         });
         page.gauges(
             "rocketmq_dledger_state",
             "1 for the current role of this member",
-            states.into(),
+            state_rows.into(),
         );
-        for (name, help, figure) in [
+
+        for (name, help, value) in [
             (
                 "term",
                 "the latest term that this member knows",
@@ -47,47 +49,20 @@ impl DLedgerHandle {
                 report.applied_index,
             ),
         ] {
-            page.gauge(&format!("rocketmq_dledger_{name}"), help, figure);
+            page.gauge(&format!("rocketmq_dledger_{name}"), help, value);
         }
         page.flag(
             "rocketmq_dledger_has_leader",
             "1 while this member knows the leader",
             !report.leader_id.is_empty(),
         );
+
+        // Only the leader knows the progress of the other members.
         let members = match report.state {
             DLedgerState::Leader => report.members,
             _ => Vec::new(),
         };
-        for (name, help, figure) in [
-            (
-                "member_lag_bytes",
-                "bytes of the leader's log that a member does not have yet",
-                (|m| m.lag_bytes) as fn(&protocol::body::DLedgerMember) -> i64,
-            ),
-            (
-                "member_active",
-                "1 when the leader got a message of the member within an election time-out",
-                |m| i64::from(m.recently_active),
-            ),
-            ("member_voter", "1 for voters, 0 for learners", |m| {
-                i64::from(m.voter)
-            }),
-            (
-                "member_recovered",
-                "1 when the member may vote and acknowledge",
-                |m| i64::from(m.sure),
-            ),
-            (
-                "member_may_lead",
-                "1 when the leadership may be transferred to the member",
-                |m| i64::from(m.may_lead),
-            ),
-        ] {
-            let rows = members
-                .iter()
-                .map(|m| (vec![("member", m.id.clone())], figure(m)));
-            page.gauges(&format!("rocketmq_dledger_{name}"), help, rows.collect());
-        }
+        write_member_metrics(page, &members);
     }
 
     /// Rows of the runtime information that only members of a dledger group have.
@@ -100,5 +75,39 @@ impl DLedgerHandle {
             ("dLegerTerm", report.term.to_string()),
             ("dLegerCommitIndex", report.commit_index.to_string()),
         ]
+    }
+}
+
+/// Appends the gauges that have one row for each member of the group.
+fn write_member_metrics(page: &mut MetricsPage, members: &[DLedgerMember]) {
+    for (name, help, value_of) in [
+        (
+            "member_lag_bytes",
+            "bytes of the leader's log that a member does not have yet",
+            (|m| m.lag_bytes) as fn(&DLedgerMember) -> i64,
+        ),
+        (
+            "member_active",
+            "1 when the leader got a message of the member within an election time-out",
+            |m| i64::from(m.recently_active),
+        ),
+        ("member_voter", "1 for voters, 0 for learners", |m| {
+            i64::from(m.voter)
+        }),
+        (
+            "member_recovered",
+            "1 when the member may vote and acknowledge",
+            |m| i64::from(m.sure),
+        ),
+        (
+            "member_may_lead",
+            "1 when the leadership may be transferred to the member",
+            |m| i64::from(m.may_lead),
+        ),
+    ] {
+        let rows = members
+            .iter()
+            .map(|member| (vec![("member", member.id.clone())], value_of(member)));
+        page.gauges(&format!("rocketmq_dledger_{name}"), help, rows.collect());
     }
 }

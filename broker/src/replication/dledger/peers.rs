@@ -1,5 +1,5 @@
-//! What the other members reported about themselves in their greetings, and whether it fits this
-//! member.
+//! The identities that the other members have announced in their greetings, and the check that
+//! their settings match this member's.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,11 @@ use runtime::sync::Mutex;
 
 use super::transport::{RaftHandshakeMemberInfo, RaftPeerSegmentSizeMismatch};
 
-/// Limit of remembered greetings: any program that reaches the port can connect with any id.
+/// The maximum number of remembered identities. A limit is needed because any program that reaches
+/// the port can connect with any id.
 const MAX_IDENTITIES: usize = 4 * MAX_MEMBERS;
 
-/// This member, and the reports of the others.
+/// The identity of this member, and the identities that the other members have announced.
 pub(super) struct RaftPeerIdentities {
     own: RaftHandshakeMemberInfo,
     announced_by_peer_id: Mutex<BTreeMap<u64, RaftHandshakeMemberInfo>>,
@@ -26,25 +27,28 @@ impl RaftPeerIdentities {
         }
     }
 
-    /// Notes the greeting of a member. The error says why its connection is refused.
+    /// Records the greeting of a member. An error says why its connection is rejected.
     pub(super) fn record_handshake(
         &self,
         caller: &RaftHandshakeMemberInfo,
     ) -> Result<(), RaftPeerSegmentSizeMismatch> {
-        let before = {
-            let mut announced = self.announced_by_peer_id.lock();
-            let before = announced.insert(caller.id, caller.clone());
+        let previous = {
+            let mut identities = self.announced_by_peer_id.lock();
+            let previous = identities.insert(caller.id, caller.clone());
             // The ids of real members are small, so the highest are dropped.
-            while announced.len() > MAX_IDENTITIES {
-                announced.pop_last();
+            while identities.len() > MAX_IDENTITIES {
+                identities.pop_last();
             }
-            before
+            previous
         };
-        if let Some(why) = self.disagrees(caller) {
-            return Err(why);
+
+        if let Some(mismatch) = self.segment_size_mismatch(caller) {
+            return Err(mismatch);
         }
-        let differs = caller.sync_flush != self.own.sync_flush;
-        if differs && before.is_none_or(|b| b.sync_flush != caller.sync_flush) {
+
+        let has_other_flush_mode = caller.sync_flush != self.own.sync_flush;
+        let is_new_flush_mode = previous.is_none_or(|info| info.sync_flush != caller.sync_flush);
+        if has_other_flush_mode && is_new_flush_mode {
             tracing::warn!(
                 "{} has flushDiskType={} and this member {}: an acknowledged message may not be on any disk yet, as under \
                  ASYNC_FLUSH",
@@ -56,7 +60,10 @@ impl RaftPeerIdentities {
         Ok(())
     }
 
-    fn disagrees(&self, other: &RaftHandshakeMemberInfo) -> Option<RaftPeerSegmentSizeMismatch> {
+    fn segment_size_mismatch(
+        &self,
+        other: &RaftHandshakeMemberInfo,
+    ) -> Option<RaftPeerSegmentSizeMismatch> {
         (other.segment_size != self.own.segment_size).then_some(RaftPeerSegmentSizeMismatch {
             peer_id: other.id,
             peer_segment_bytes: other.segment_size,
@@ -64,13 +71,16 @@ impl RaftPeerIdentities {
         })
     }
 
-    /// Why the connection of some member is refused, if there is one.
+    /// The mismatch for which the connections of some member are rejected, if there is such a
+    /// member.
     pub(super) fn config_mismatch(&self) -> Option<RaftPeerSegmentSizeMismatch> {
         let announced = self.announced_by_peer_id.lock();
-        announced.values().find_map(|other| self.disagrees(other))
+        announced
+            .values()
+            .find_map(|other| self.segment_size_mismatch(other))
     }
 
-    /// The main port of a member.
+    /// The `host:port` of a member's main port, if the member has announced it.
     pub(super) fn address(&self, id: u64) -> Option<String> {
         self.announced_by_peer_id
             .lock()

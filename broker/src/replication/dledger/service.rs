@@ -1,13 +1,14 @@
-//! The member of a dledger group inside a broker: the thread that runs [`RaftMember`] and carries
-//! out its decisions.
+//! The member of a dledger group inside a broker: the thread (the group's thread) that runs
+//! [`RaftMember`] and carries out its decisions.
 //!
-//! Each loop handles messages, new frames and ticks, writes the log once, and then sends. If
-//! responses are waiting whose outcome became unknown, they are sent **before** the commit position
-//! moves. Otherwise a client could get a success for a message whose place in the log was taken by
-//! a message of another leader.
+//! Each iteration of its loop handles messages, new frames and ticks, writes the log once, and then
+//! sends messages. Pending responses whose outcome has become unknown are sent **before** the
+//! commit position moves. Otherwise a client could get a success for a message whose place in the
+//! log was taken by a message of another leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,8 +27,9 @@ use broker_raft::entry::{
 use broker_raft::gate::RaftProposalIndexAssigner;
 use broker_raft::member::{
     LeaderIneligibility, RaftAdminRequestError, RaftMember, RaftMemberError, RaftPendingActions,
-    RaftRole, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
+    RaftRole, RaftRoleState, RaftSettings, RaftStatus, TICK_MS, stall_timeout,
 };
+use broker_raft::message::RaftPeerMessage;
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
 use runtime::sync::Mutex;
 use runtime::sync::mpsc;
@@ -44,55 +46,59 @@ use super::transport::{
 };
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 
-/// Limit of bytes that are appended and not committed; further sends are answered SYSTEM_BUSY.
+/// The maximum number of bytes that are appended but not committed. Further messages are rejected
+/// with SYSTEM_BUSY.
 const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
-/// If the thread could not run for a while (SIGSTOP, a disk that hangs), it makes up for this many
-/// ticks at most.
+/// The maximum number of ticks that the group's thread makes up for after it could not run for a
+/// while (SIGSTOP, a disk that hangs).
 const MAX_TICKS_AT_ONCE: u32 = 5;
-/// Limit for the response to a request to the group's thread.
+/// How long an admin request waits for the response of the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait of a leader that stops for a member that could take over.
+/// How long a leader that stops waits for a member that could take over.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of the check whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// Time after the return of a member until the leader registers again. A member that comes back may
+/// How long after the return of a member the leader registers again. A member that comes back may
 /// have registered itself as master, and a 4.x name server accepts that.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
-/// A leader that no name server lists tries so often, in this interval, before it hands over.
+/// How often a leader that no name server lists tries to register before it hands over.
 const REGISTRATION_ATTEMPTS: u32 = 3;
+/// The interval in which a leader checks that a name server lists it.
 const REGISTRATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-type RaftDriverReplySender<T> = mpsc::Sender<T>;
+type ReplySender<T> = mpsc::Sender<T>;
 
+/// An event that the group's thread handles.
 enum RaftDriverEvent {
     Message(InboundRaftMessage),
+    /// A connection to or from the member with this id was lost.
     Lost(u64),
     TransportFailed,
+    /// The broker is about to stop: hand over the leadership, and do not seek it again.
     Retire,
-    Transfer(
-        Option<u64>,
-        RaftDriverReplySender<Result<(), RaftAdminRequestError>>,
-    ),
+    /// Transfer the leadership to this member, or to the best successor if `None`.
+    Transfer(Option<u64>, ReplySender<Result<(), RaftAdminRequestError>>),
     Change(
         RaftMembershipChange,
-        RaftDriverReplySender<Result<(), RaftAdminRequestError>>,
+        ReplySender<Result<(), RaftAdminRequestError>>,
     ),
     Stop,
 }
 
+/// Passes events from other threads and tasks to the group's thread.
 #[derive(Default)]
 struct RaftDriverInbox {
     events: Mutex<RaftDriverEventQueue>,
     event_arrived: Notify,
 }
 
-/// Messages to the group's thread. The transport limits the bytes of each member's messages; other
-/// events are rare.
+/// The pending events of the group's thread. The queue needs no limit: the transport limits the
+/// bytes of each member's messages, and other events are rare.
 #[derive(Default)]
 struct RaftDriverEventQueue {
     queue: VecDeque<RaftDriverEvent>,
     has_pending_wakeup: bool,
-    /// The thread has ended, and nothing takes events any more.
+    /// Whether the group's thread has ended. New events are then dropped.
     closed: bool,
 }
 
@@ -106,10 +112,11 @@ impl RaftDriverInbox {
         self.event_arrived.notify_one();
     }
 
-    /// Wakes the thread to look at frames or watermarks.
+    /// Wakes the group's thread, so that it checks for new frames and watermarks.
     fn wake(&self) {
         let mut events = self.events.lock();
-        if !std::mem::replace(&mut events.has_pending_wakeup, true) {
+        if !events.has_pending_wakeup {
+            events.has_pending_wakeup = true;
             self.event_arrived.notify_one();
         }
     }
@@ -120,12 +127,14 @@ impl RaftDriverInbox {
         events.queue.clear();
     }
 
-    /// Waits for an event, a wake-up or the next tick. The transport's tasks get to run in any case.
+    /// Waits for an event, a wake-up or the next tick, and takes the pending events. It always
+    /// yields, so that the transport's tasks get to run.
     async fn take(&self, mut next_tick: Pin<&mut Sleep>) -> VecDeque<RaftDriverEvent> {
         let has_work = || {
             let events = self.events.lock();
             !events.queue.is_empty() || events.has_pending_wakeup
         };
+
         if has_work() || next_tick.deadline() <= Instant::now() {
             tokio::task::yield_now().await;
         }
@@ -136,18 +145,20 @@ impl RaftDriverInbox {
                 () = next_tick.as_mut() => break,
             }
         }
+
         let mut events = self.events.lock();
         events.has_pending_wakeup = false;
         std::mem::take(&mut events.queue)
     }
 }
 
-struct RaftTransportEventForwarder {
+/// Passes the events of the transport to the group's thread.
+struct TransportEventForwarder {
     inbox: Arc<RaftDriverInbox>,
     peers: Arc<RaftPeerIdentities>,
 }
 
-impl RaftTransportEventHandler for RaftTransportEventForwarder {
+impl RaftTransportEventHandler for TransportEventForwarder {
     fn on_message(&self, delivery: InboundRaftMessage) {
         self.inbox.push(RaftDriverEvent::Message(delivery));
     }
@@ -175,7 +186,7 @@ impl RaftTransportEventHandler for RaftTransportEventForwarder {
 /// Why the group's thread has ended.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RaftDriverError {
-    /// The Raft member cannot go on.
+    /// The Raft member has failed and cannot continue.
     #[error("{}", store::error_chain(.0))]
     Member(Arc<RaftMemberError>),
     /// The thread panicked.
@@ -221,14 +232,14 @@ pub struct DLedgerHandle {
     threads: Mutex<Vec<runtime::thread::JoinHandle>>,
 }
 
-/// What is read before the store is opened.
+/// The state of a member that [`prepare`] reads before the store is opened.
 pub struct DLedgerStartupState {
     /// The directory of the log and of the state file.
     pub directory: PathBuf,
     /// A position up to which the log is committed.
     pub committed_phy_offset: u64,
     raft_state: Option<PersistedRaftState>,
-    /// The log was restored from a backup, and no member has begun with it yet.
+    /// Whether the log was restored from a backup, and no member has started with it yet.
     pub is_restored_backup: bool,
     listener: runtime::net::UnregisteredTcpListener,
 }
@@ -242,8 +253,10 @@ pub fn prepare(
     debug_assert!(config.peers.contains_key(&config.self_id));
     let (listener, _) = remoting::listen::bind(bind)?;
     store::ensure_private_dir(&directory)?;
+
     let raft_state = RaftStateFile::load(&directory)?;
     let is_restored_backup = raft_state.is_none() && directory.join(store::RESTORED).exists();
+
     Ok(DLedgerStartupState {
         directory,
         committed_phy_offset: match &raft_state {
@@ -259,67 +272,26 @@ pub fn prepare(
 }
 
 impl DLedgerHandle {
-    /// Starts the member's thread.
+    /// Starts the group's thread, and the thread that watches it.
     pub fn start(
         broker: &Arc<BrokerState>,
         prepared: DLedgerStartupState,
         config: DLedgerConfig,
     ) -> io::Result<Self> {
         let store = Arc::clone(&broker.store);
-        let flushed = broker.node.settings.raw_config.flush_disk_type
+        let sync_flush = broker.node.settings.raw_config.flush_disk_type
             == config::broker::FlushDiskType::SyncFlush;
         let inbox = Arc::new(RaftDriverInbox::default());
-        let gate = Arc::new(RaftProposalIndexAssigner::new(MAX_UNCOMMITTED_BYTES));
-        let waker = Arc::clone(&inbox);
-        store.set_frame_append_hook(Arc::new(RaftEntryIndexAssigner {
-            gate: Arc::clone(&gate),
-            wake_raft_driver: Box::new(move || waker.wake()),
-        }));
-        let waker = Arc::clone(&inbox);
-        store.on_watermark(Box::new(move |_| waker.wake()));
-        let log = RaftCommitLog::new(Arc::clone(&store), flushed)?;
-        let committed = prepared.committed_phy_offset.min(store.written_offset());
-        let visible_phy_offset = Arc::new(AtomicU64::new(committed));
-        let state_file = RaftStateFile::new(
-            &prepared.directory,
-            Arc::clone(&visible_phy_offset),
-            Arc::clone(&store),
-            flushed,
-        );
-        let election_timeout = broker.node.settings.election_timeout.duration();
+        let gate = install_store_hooks(&store, &inbox);
+        let (member, visible_phy_offset) =
+            open_member(broker, &prepared, &config, gate, sync_flush)?;
 
-        // The state file is in the directory of the log. If that was replaced, it lacks the votes and
-        // the entries of the time in between.
-        let may_have_lost_entries = prepared.raft_state.as_ref().is_some_and(|state| {
-            store.was_log_replaced()
-                || state.may_have_lost(store.last_shutdown(), store.written_offset())
-        });
-        let settings = RaftSettings {
-            id: config.self_id,
-            membership: Membership::of_voters(config.peers.iter().map(|(id, a)| (*id, a.clone()))),
-            preferred_leader: config.preferred_leader,
-            election_timeout,
-            may_have_lost_entries,
-            now_ms: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0),
-            election_timeout_seed: fastrand::u64(..),
-        };
-        let saved = prepared.raft_state.map(|saved| saved.hard_state);
-        let begun = prepared
-            .is_restored_backup
-            .then(|| restored_state(&store, &settings.membership));
-        let member = RaftMember::new(settings, saved.or(begun.flatten()), log, state_file, gate)
-            .map_err(io::Error::other)?;
-        // From now on the member has a state. If that is lost, it must not begin again.
-        match fs::remove_file(prepared.directory.join(store::RESTORED)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
         let identity = RaftHandshakeMemberInfo {
             id: config.self_id,
             dledger_group: config.group.clone(),
             address: broker.node.address_for_brokers(),
             segment_size: store.segment_size(),
-            sync_flush: flushed,
+            sync_flush,
         };
         let peers = Arc::new(RaftPeerIdentities::new(identity.clone()));
         let runtime = runtime::task::current_thread_runtime()?;
@@ -327,14 +299,16 @@ impl DLedgerHandle {
             &runtime,
             identity,
             prepared.listener,
-            Arc::new(RaftTransportEventForwarder {
+            Arc::new(TransportEventForwarder {
                 inbox: Arc::clone(&inbox),
                 peers: Arc::clone(&peers),
             }),
             Arc::clone(&broker.node.tls),
         )?;
+
         let status = Arc::new(Mutex::new(None));
         let failure = Arc::new(Mutex::new(None));
+        let election_timeout = broker.node.settings.election_timeout.duration();
         let watchdog = Arc::new(RaftDriverWatchdog::new(stall_timeout(election_timeout)));
         let mut driver = RaftDriver {
             broker: Arc::downgrade(broker),
@@ -350,39 +324,20 @@ impl DLedgerHandle {
             watchdog: Arc::clone(&watchdog),
             commit_log_health: CommitLogHealthMonitor::new(&broker.node.settings, Instant::now()),
             ineligibility: None,
-            leader_term_and_is_master: None,
+            leader_term: None,
             active_peers: BTreeSet::new(),
             namesrv_registration_due_at: None,
             log_base_index: 0,
             first_retained_index: 0,
             is_status_stale: true,
         };
+
         let driver_failure = Arc::clone(&failure);
-        let thread = runtime::thread::spawn("dledger", move || {
-            let run = std::panic::AssertUnwindSafe(|| runtime.block_on(driver.run()));
-            let reason = match std::panic::catch_unwind(run) {
-                Ok(Ok(())) => None,
-                Ok(Err(error)) => Some(RaftDriverError::Member(Arc::new(error))),
-                Err(_) => Some(RaftDriverError::Panicked),
-            };
-            if let Some(reason) = reason {
-                tracing::error!(%reason, "this member of the dledger group stopped");
-                *driver_failure.lock() = Some(reason);
-                driver.resign();
-            }
-            driver.inbox.close();
-            drop(runtime);
-            driver.watchdog.end();
+        let driver_thread = runtime::thread::spawn("dledger", move || {
+            driver.run_to_end(runtime, &driver_failure);
         })?;
-        let watched = Arc::clone(&watchdog);
-        let of = Arc::downgrade(broker);
-        let watch = runtime::thread::spawn("dledger-watch", move || {
-            while !watched.ended_within(WATCH_INTERVAL)
-                && let Some(broker) = of.upgrade()
-            {
-                watch(&watched, &broker);
-            }
-        })?;
+        let watchdog_thread = spawn_watchdog_thread(Arc::clone(&watchdog), Arc::downgrade(broker))?;
+
         Ok(Self {
             config,
             inbox,
@@ -391,26 +346,28 @@ impl DLedgerHandle {
             watchdog,
             peers,
             store,
-            threads: Mutex::new(vec![thread, watch]),
+            threads: Mutex::new(vec![driver_thread, watchdog_thread]),
         })
     }
 
-    fn ask<T>(&self, event: impl FnOnce(RaftDriverReplySender<T>) -> RaftDriverEvent) -> Option<T> {
-        let (response, answered) = mpsc::channel();
-        self.inbox.push(event(response));
-        answered.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
+    /// Sends a request to the group's thread, and blocks for its response. Returns `None` if there
+    /// is none within [`DRIVER_REQUEST_TIMEOUT`].
+    fn call_driver<T>(&self, event: impl FnOnce(ReplySender<T>) -> RaftDriverEvent) -> Option<T> {
+        let (reply_sender, reply_receiver) = mpsc::channel();
+        self.inbox.push(event(reply_sender));
+        reply_receiver.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
     }
 
     /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is
     /// `None`.
     pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftAdminRequestError> {
-        self.ask(|response| RaftDriverEvent::Transfer(to, response))
+        self.call_driver(|response| RaftDriverEvent::Transfer(to, response))
             .unwrap_or(Err(RaftAdminRequestError::Busy))
     }
 
     /// Asks for one membership change.
     pub fn change(&self, change: RaftMembershipChange) -> Result<(), RaftAdminRequestError> {
-        self.ask(|response| RaftDriverEvent::Change(change, response))
+        self.call_driver(|response| RaftDriverEvent::Change(change, response))
             .unwrap_or(Err(RaftAdminRequestError::Busy))
     }
 
@@ -421,21 +378,21 @@ impl DLedgerHandle {
 
     /// The response to DLEDGER_STATUS (20101).
     pub fn report(&self) -> DLedgerStatus {
-        let long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let mut report = DLedgerStatus {
             group: self.config.group.clone(),
             self_id: name_of(self.config.self_id),
-            commit_offset: long(self.store.confirm_offset()),
-            last_offset: long(self.store.written_offset()),
+            commit_offset: saturating_i64(self.store.confirm_offset()),
+            last_offset: saturating_i64(self.store.written_offset()),
             ..DLedgerStatus::default()
         };
         let Some(status) = self.status() else {
             return report;
         };
-        report.term = long(status.role.term);
-        report.commit_index = long(status.commit_index);
-        report.applied_index = long(status.applied_index);
-        report.last_index = long(status.last_index);
+
+        report.term = saturating_i64(status.role.term);
+        report.commit_index = saturating_i64(status.commit_index);
+        report.applied_index = saturating_i64(status.applied_index);
+        report.last_index = saturating_i64(status.last_index);
         report.leader_id = status.role.leader.map(name_of).unwrap_or_default();
         report.state = match status.role.role {
             RaftRole::Leading | RaftRole::Elected => DLedgerState::Leader,
@@ -446,54 +403,57 @@ impl DLedgerHandle {
             }
             RaftRole::Following => DLedgerState::Follower,
         };
-        let end = |index: u64| self.store.entry_end(index).ok().flatten();
-        let ids = status
-            .membership
-            .voters
-            .iter()
-            .chain(&status.membership.learners);
-        for &id in ids {
-            let seen = status.peers.iter().find(|m| m.id == id);
-            let (matched, active, sure, may_lead) = match seen {
-                Some(m) => (
-                    m.match_index,
-                    m.is_recently_active,
-                    m.may_vote_and_ack,
-                    m.may_lead,
-                ),
-                None if id == status.id => {
-                    let sure = status.data_loss_state == RaftMemberDataLossState::Recovered;
-                    (
-                        status.persisted_index,
-                        true,
-                        sure,
-                        status.ineligibility.is_none(),
-                    )
-                }
-                None => (0, false, false, false),
-            };
-            let flush = self.peers.flush(id).unwrap_or_default();
-            let address = status.membership.addresses.get(&id);
-            let behind = || {
-                let reached = end(matched).unwrap_or(self.store.min_phy_offset());
-                long(self.store.written_offset().saturating_sub(reached))
-            };
-            report.members.push(DLedgerMember {
-                id: name_of(id),
-                address: address.cloned().unwrap_or_default(),
-                match_index: long(matched),
-                recently_active: active,
-                sure,
-                may_lead,
-                flush_disk_type: flush.to_owned(),
-                voter: status.membership.voters.contains(&id),
-                lag_bytes: behind(),
-            });
+
+        let membership = &status.membership;
+        for &id in membership.voters.iter().chain(&membership.learners) {
+            report.members.push(self.member_report(&status, id));
         }
         report
     }
 
-    /// Why this member is not ready: its group has no leader, or the member has not caught up.
+    /// The row of one member in the response to DLEDGER_STATUS.
+    fn member_report(&self, status: &RaftStatus, id: u64) -> DLedgerMember {
+        let peer = status.peers.iter().find(|peer| peer.id == id);
+        let (match_index, is_active, may_vote_and_ack, may_lead) = match peer {
+            Some(peer) => (
+                peer.match_index,
+                peer.is_recently_active,
+                peer.may_vote_and_ack,
+                peer.may_lead,
+            ),
+            None if id == status.id => (
+                status.persisted_index,
+                true,
+                status.data_loss_state == RaftMemberDataLossState::Recovered,
+                status.ineligibility.is_none(),
+            ),
+            None => (0, false, false, false),
+        };
+
+        let flush_disk_type = self.peers.flush(id).unwrap_or_default();
+        let address = status.membership.addresses.get(&id);
+        let match_end = self.store.entry_end(match_index).ok().flatten();
+        let replicated_offset = match_end.unwrap_or(self.store.min_phy_offset());
+        let lag_bytes = self
+            .store
+            .written_offset()
+            .saturating_sub(replicated_offset);
+
+        DLedgerMember {
+            id: name_of(id),
+            address: address.cloned().unwrap_or_default(),
+            match_index: saturating_i64(match_index),
+            recently_active: is_active,
+            sure: may_vote_and_ack,
+            may_lead,
+            flush_disk_type: flush_disk_type.to_owned(),
+            voter: status.membership.voters.contains(&id),
+            lag_bytes: saturating_i64(lag_bytes),
+        }
+    }
+
+    /// Checks whether this member is ready. The error says why it is not, for example because its
+    /// group has no leader or the member has not caught up.
     pub fn ready(&self) -> Result<(), DLedgerNotReadyReason> {
         if let Some(reason) = &*self.failure.lock() {
             return Err(DLedgerNotReadyReason::Failed(reason.clone()));
@@ -501,27 +461,27 @@ impl DLedgerHandle {
         if self.watchdog.is_stalled() {
             return Err(DLedgerNotReadyReason::ThreadStalled);
         }
-        match self.status() {
-            None => Err(DLedgerNotReadyReason::Starting),
-            Some(RaftStatus {
-                ineligibility: Some(LeaderIneligibility::Stalled),
-                ..
-            }) => Err(DLedgerNotReadyReason::DiskStalled),
-            Some(s) => match (s.role.role, s.data_loss_state) {
-                (RaftRole::Seeking | RaftRole::Elected, _) => {
-                    Err(DLedgerNotReadyReason::NoLeader {
-                        voters: s.membership.voters.len(),
-                        mismatch: self.peers.config_mismatch(),
-                    })
-                }
-                (RaftRole::Removed, _) => Err(DLedgerNotReadyReason::Removed),
-                (_, RaftMemberDataLossState::Recovered) => Ok(()),
-                (..) => Err(DLedgerNotReadyReason::CatchingUp),
-            },
+
+        let Some(status) = self.status() else {
+            return Err(DLedgerNotReadyReason::Starting);
+        };
+        if matches!(status.ineligibility, Some(LeaderIneligibility::Stalled)) {
+            return Err(DLedgerNotReadyReason::DiskStalled);
+        }
+
+        match (status.role.role, status.data_loss_state) {
+            (RaftRole::Seeking | RaftRole::Elected, _) => Err(DLedgerNotReadyReason::NoLeader {
+                voters: status.membership.voters.len(),
+                mismatch: self.peers.config_mismatch(),
+            }),
+            (RaftRole::Removed, _) => Err(DLedgerNotReadyReason::Removed),
+            (_, RaftMemberDataLossState::Recovered) => Ok(()),
+            (..) => Err(DLedgerNotReadyReason::CatchingUp),
         }
     }
 
-    /// Hands the leadership to a member that a name server lists, while none lists this leader.
+    /// Runs forever. If no name server lists this leader, but one lists another member, it hands
+    /// the leadership to that member.
     pub(crate) async fn watch_registration(&self, broker: &BrokerState) {
         let mut attempts = 0;
         loop {
@@ -530,7 +490,9 @@ impl DLedgerHandle {
                 attempts = 0;
                 continue;
             };
-            // A name server that has just come back may only have heard of the other one first.
+
+            // Retry first: a name server that has just come back may simply have heard from the
+            // other member sooner.
             broker.node.registrar.register_all();
             attempts += 1;
             if attempts > REGISTRATION_ATTEMPTS {
@@ -544,6 +506,8 @@ impl DLedgerHandle {
         }
     }
 
+    /// A registered member that could take over, if this broker is a master that no name server
+    /// lists.
     async fn registered_successor(&self, broker: &BrokerState) -> Option<u64> {
         if !broker.node.is_master() || broker.node.registrar.state().registered_servers() > 0 {
             return None;
@@ -561,20 +525,25 @@ impl DLedgerHandle {
         None
     }
 
-    /// Prepares a stop: this member does not become leader any more, and if it is the leader, it
-    /// transfers the leadership so that the others need no election. Blocks until that is done or
-    /// `limit` has passed.
+    /// Prepares for shutdown: this member no longer seeks the leadership, and if it is the leader,
+    /// it transfers the leadership so that the others need no election. Blocks until that is done
+    /// or `limit` has passed.
     pub fn retire(&self, limit: Duration) {
         self.inbox.push(RaftDriverEvent::Retire);
-        let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);
-        let alone = |s: &RaftStatus| s.membership.voters.len() < 2;
-        let began = Instant::now();
-        while let Some(status) = self.status().filter(|s| leads(s) && !alone(s)) {
-            let mut others = status.peers.iter();
-            let has_successor =
-                others.any(|m| m.voter && m.is_recently_active && m.may_vote_and_ack && m.may_lead);
-            let waited = began.elapsed();
-            if waited >= limit || !has_successor && waited >= SUCCESSOR_TIMEOUT {
+
+        let started_at = Instant::now();
+        while let Some(status) = self.status() {
+            let is_leader = matches!(status.role.role, RaftRole::Leading | RaftRole::Elected);
+            let is_only_voter = status.membership.voters.len() < 2;
+            if !is_leader || is_only_voter {
+                return;
+            }
+
+            let has_successor = status.peers.iter().any(|peer| {
+                peer.voter && peer.is_recently_active && peer.may_vote_and_ack && peer.may_lead
+            });
+            let elapsed = started_at.elapsed();
+            if elapsed >= limit || (!has_successor && elapsed >= SUCCESSOR_TIMEOUT) {
                 tracing::warn!("the leadership could not be transferred");
                 return;
             }
@@ -592,39 +561,142 @@ impl DLedgerHandle {
     }
 }
 
-/// The state of a member whose log was restored. It has no votes, and it may lack entries that
-/// other members have restored. So it is like a member with an empty volume: the new group needs
-/// all its members once, and the one with the longest log wins. `None` if the log is empty.
-fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> {
-    let last = store.last_entry();
-    (last.index > 0).then(|| HardState {
-        term: last.term,
+fn saturating_i64(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+/// Makes the store assign Raft indexes to new frames, and wake the group's thread when the log
+/// advances. Returns the gate that assigns the indexes.
+fn install_store_hooks(
+    store: &MessageStore,
+    inbox: &Arc<RaftDriverInbox>,
+) -> Arc<RaftProposalIndexAssigner> {
+    let gate = Arc::new(RaftProposalIndexAssigner::new(MAX_UNCOMMITTED_BYTES));
+    let append_inbox = Arc::clone(inbox);
+    store.set_frame_append_hook(Arc::new(RaftEntryIndexAssigner {
+        gate: Arc::clone(&gate),
+        wake_raft_driver: Box::new(move || append_inbox.wake()),
+    }));
+
+    let watermark_inbox = Arc::clone(inbox);
+    store.on_watermark(Box::new(move |_| watermark_inbox.wake()));
+    gate
+}
+
+/// Creates the Raft member from the log and the state file. Also returns the position up to which
+/// clients see the log, which the state file saves as the committed position.
+fn open_member(
+    broker: &BrokerState,
+    prepared: &DLedgerStartupState,
+    config: &DLedgerConfig,
+    gate: Arc<RaftProposalIndexAssigner>,
+    sync_flush: bool,
+) -> io::Result<(RaftMember<RaftCommitLog, RaftStateFile>, Arc<AtomicU64>)> {
+    let store = &broker.store;
+    let log = RaftCommitLog::new(Arc::clone(store), sync_flush)?;
+    let committed_phy_offset = prepared.committed_phy_offset.min(store.written_offset());
+    let visible_phy_offset = Arc::new(AtomicU64::new(committed_phy_offset));
+    let state_file = RaftStateFile::new(
+        &prepared.directory,
+        Arc::clone(&visible_phy_offset),
+        Arc::clone(store),
+        sync_flush,
+    );
+
+    // The state file is in the directory of the log. If that directory was replaced by an older
+    // copy, both lack the votes and the entries of the time in between.
+    let may_have_lost_entries = prepared.raft_state.as_ref().is_some_and(|state| {
+        store.was_log_replaced()
+            || state.may_have_lost(store.last_shutdown(), store.written_offset())
+    });
+    let settings = RaftSettings {
+        id: config.self_id,
+        membership: Membership::of_voters(config.peers.iter().map(|(id, a)| (*id, a.clone()))),
+        preferred_leader: config.preferred_leader,
+        election_timeout: broker.node.settings.election_timeout.duration(),
+        may_have_lost_entries,
+        now_ms: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0),
+        election_timeout_seed: fastrand::u64(..),
+    };
+
+    let hard_state = match &prepared.raft_state {
+        Some(state) => Some(state.hard_state.clone()),
+        None if prepared.is_restored_backup => restored_state(store, &settings.membership),
+        None => None,
+    };
+    let member =
+        RaftMember::new(settings, hard_state, log, state_file, gate).map_err(io::Error::other)?;
+
+    // From now on the member has a state file. If that file is lost, the member must not start as a
+    // restored backup again.
+    match fs::remove_file(prepared.directory.join(store::RESTORED)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok((member, visible_phy_offset)),
+    }
+}
+
+/// The initial hard state of a member whose log was restored from a backup, or `None` if the log is
+/// empty.
+///
+/// The member has no votes, and it may lack entries that other members have restored. So it is like
+/// a member with an empty volume: the new group needs all its members once, and the member with the
+/// longest log wins.
+fn restored_state(store: &MessageStore, membership: &Membership) -> Option<HardState> {
+    let last_entry = store.last_entry();
+    (last_entry.index > 0).then(|| HardState {
+        term: last_entry.term,
         vote: 0,
-        commit: last.index,
+        commit: last_entry.index,
         data_loss_state: RaftMemberDataLossState::Empty,
         incarnation: 0,
-        memberships_by_start_index: vec![(0, conf.clone())],
+        memberships_by_start_index: vec![(0, membership.clone())],
     })
 }
 
-/// While the group's thread hangs, the others elect another leader. So this broker must not stay
-/// master, above all not at the name servers. This runs on a thread of its own, because a disk that
-/// hangs may block any other thread.
-fn watch(watchdog: &RaftDriverWatchdog, broker: &BrokerState) {
+/// Starts the thread that checks whether the group's thread hangs. It needs a thread of its own,
+/// because a disk that hangs may block any other thread.
+fn spawn_watchdog_thread(
+    watchdog: Arc<RaftDriverWatchdog>,
+    weak_broker: Weak<BrokerState>,
+) -> io::Result<runtime::thread::JoinHandle> {
+    runtime::thread::spawn("dledger-watch", move || {
+        while !watchdog.ended_within(WATCH_INTERVAL)
+            && let Some(broker) = weak_broker.upgrade()
+        {
+            step_down_if_stalled(&watchdog, &broker);
+        }
+    })
+}
+
+/// Makes the broker give up the master role if the group's thread hangs. The other members then
+/// elect another leader, so this broker must not stay master, above all not at the name servers.
+fn step_down_if_stalled(watchdog: &RaftDriverWatchdog, broker: &BrokerState) {
     if !watchdog.is_stalled() {
         return;
     }
-    let mut deposed = watchdog.deposed();
+
+    let mut is_deposed = watchdog.deposed();
     if broker.node.role.role() != role::ReplicaRole::Master {
         return;
     }
-    *deposed = true;
+
+    *is_deposed = true;
     tracing::warn!(
         "the thread of this dledger member hangs, most likely because of its disk: it is no longer treated as leader"
     );
     Leadership::of(broker).step_down(RoleAfterStepDown::Undecided, 0);
 }
 
+/// A term in which this member leads the group.
+#[derive(Clone, Copy)]
+struct LeaderTerm {
+    term: u64,
+    /// Whether the broker has become master for this term.
+    is_master: bool,
+}
+
+/// The state of the group's thread, which feeds events to the Raft member and carries out its
+/// decisions.
 struct RaftDriver {
     broker: Weak<BrokerState>,
     store: Arc<MessageStore>,
@@ -633,7 +705,7 @@ struct RaftDriver {
     /// The position up to which clients see the log.
     client_visible_phy_offset: Arc<AtomicU64>,
     peers: Arc<RaftPeerIdentities>,
-    /// `dLegerPeers`: addresses of members whose address is not in the log.
+    /// The addresses in `dLegerPeers`. They are used for members whose address is not in the log.
     configured_peers: BTreeMap<u64, String>,
     transport: RaftPeerTransport,
     id: u64,
@@ -642,82 +714,133 @@ struct RaftDriver {
     commit_log_health: CommitLogHealthMonitor,
     /// Why this member must not lead, as last logged.
     ineligibility: Option<LeaderIneligibility>,
-    /// The term in which this member leads, and whether the broker has become master for it.
-    leader_term_and_is_master: Option<(u64, bool)>,
+    /// Set while this member leads the group.
+    leader_term: Option<LeaderTerm>,
     /// Members from which this leader got a message recently.
     active_peers: BTreeSet<u64>,
     namesrv_registration_due_at: Option<Instant>,
     log_base_index: u64,
     /// The first entry that retention must keep, as last reported to the store.
     first_retained_index: u64,
-    /// Role or membership have changed since the last published status.
+    /// Whether the role, the membership or the eligibility has changed since the status was last
+    /// published.
     is_status_stale: bool,
 }
 
 impl RaftDriver {
-    /// Blocks its thread between the waits for events, for example to sync the hard state.
+    /// The body of the group's thread: runs the member until it stops or fails, and then cleans up.
+    /// The reason of a failure is stored in `failure`.
+    fn run_to_end(
+        &mut self,
+        runtime: runtime::task::Runtime,
+        failure: &Mutex<Option<RaftDriverError>>,
+    ) {
+        let run = std::panic::AssertUnwindSafe(|| runtime.block_on(self.run()));
+        let error = match std::panic::catch_unwind(run) {
+            Ok(Ok(())) => None,
+            Ok(Err(error)) => Some(RaftDriverError::Member(Arc::new(error))),
+            Err(_) => Some(RaftDriverError::Panicked),
+        };
+        if let Some(reason) = error {
+            tracing::error!(%reason, "this member of the dledger group stopped");
+            *failure.lock() = Some(reason);
+            self.resign();
+        }
+
+        self.inbox.close();
+        drop(runtime);
+        self.watchdog.end();
+    }
+
+    /// The event loop of the member. It blocks its thread between the waits for events, for example
+    /// to sync the hard state.
     async fn run(&mut self) -> Result<(), RaftMemberError> {
-        let tick = Duration::from_millis(TICK_MS);
-        let conf = self.member.status().membership;
-        self.connect(&conf);
-        let mut next = Instant::now() + tick;
-        let mut timer = pin!(sleep_until(next));
+        let membership = self.member.status().membership;
+        self.connect(&membership);
+
+        let mut next_tick = Instant::now() + Duration::from_millis(TICK_MS);
+        let mut timer = pin!(sleep_until(next_tick));
         loop {
-            if timer.deadline() != next {
-                timer.as_mut().reset(next);
+            if timer.deadline() != next_tick {
+                timer.as_mut().reset(next_tick);
             }
             let events = self.inbox.take(timer.as_mut()).await;
             for event in events {
-                match event {
-                    RaftDriverEvent::Message(m) => self.member.step(m.message, &m.entry_bytes)?,
-                    RaftDriverEvent::Lost(id) => self.member.peer_lost(id),
-                    RaftDriverEvent::TransportFailed => {
-                        let why = "the connections to the other members panicked; see the log";
-                        return Err(RaftMemberError::State(why));
-                    }
-                    RaftDriverEvent::Retire => self.member.retire()?,
-                    RaftDriverEvent::Transfer(to, response) => {
-                        let to = to.or_else(|| self.member.successor());
-                        let done = to.map_or(Err(RaftAdminRequestError::NotLeader), |to| {
-                            self.member.transfer(to)
-                        });
-                        let _ = response.send(done);
-                    }
-                    RaftDriverEvent::Change(change, response) => {
-                        let done = self.member.propose(change)?.map(|_| ());
-                        let _ = response.send(done);
-                    }
-                    RaftDriverEvent::Stop => return Ok(()),
+                if self.handle_event(event)?.is_break() {
+                    return Ok(());
                 }
                 self.process_output().await?;
             }
+
             self.member.propose_pending()?;
-            let mut ticks = 0;
-            while next <= Instant::now() && ticks < MAX_TICKS_AT_ONCE {
-                self.look_at_disk();
-                self.member.tick()?;
-                next += tick;
-                ticks += 1;
-            }
-            if ticks == MAX_TICKS_AT_ONCE {
-                next = Instant::now() + tick;
-            }
+            let has_ticked = self.run_due_ticks(&mut next_tick)?;
             self.process_output().await?;
+
             self.watchdog.beat();
             self.restore_role()?;
-            let changed = std::mem::take(&mut self.is_status_stale);
-            if ticks > 0 {
+
+            let is_status_stale = std::mem::take(&mut self.is_status_stale);
+            if has_ticked {
                 self.compact()?;
             }
-            if ticks > 0 || changed {
+            if has_ticked || is_status_stale {
                 let status = self.member.status();
-                if self.leader_term_and_is_master.is_some() && ticks > 0 {
-                    self.promote(&status)?;
+                if has_ticked && self.leader_term.is_some() {
+                    self.promote_learners(&status)?;
                     self.reregister(&status);
                 }
                 *self.status.lock() = Some(status);
             }
         }
+    }
+
+    /// Passes an event to the member. Returns `Break` if the thread must end.
+    #[inline]
+    fn handle_event(&mut self, event: RaftDriverEvent) -> Result<ControlFlow<()>, RaftMemberError> {
+        match event {
+            RaftDriverEvent::Message(inbound) => {
+                self.member.step(inbound.message, &inbound.entry_bytes)?
+            }
+            RaftDriverEvent::Lost(id) => self.member.peer_lost(id),
+            RaftDriverEvent::TransportFailed => {
+                let reason = "the connections to the other members panicked; see the log";
+                return Err(RaftMemberError::State(reason));
+            }
+            RaftDriverEvent::Retire => self.member.retire()?,
+            RaftDriverEvent::Transfer(requested_id, reply_sender) => {
+                let result = match requested_id.or_else(|| self.member.successor()) {
+                    Some(id) => self.member.transfer(id),
+                    None => Err(RaftAdminRequestError::NotLeader),
+                };
+                let _ = reply_sender.send(result);
+            }
+            RaftDriverEvent::Change(change, reply_sender) => {
+                let result = self.member.propose(change)?.map(|_| ());
+                let _ = reply_sender.send(result);
+            }
+            RaftDriverEvent::Stop => return Ok(ControlFlow::Break(())),
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Runs the ticks that are due, at most [`MAX_TICKS_AT_ONCE`], and advances `next_tick`.
+    /// Returns whether any was due.
+    #[inline]
+    fn run_due_ticks(&mut self, next_tick: &mut Instant) -> Result<bool, RaftMemberError> {
+        let interval = Duration::from_millis(TICK_MS);
+        let mut tick_count = 0;
+        while *next_tick <= Instant::now() && tick_count < MAX_TICKS_AT_ONCE {
+            self.check_disk();
+            self.member.tick()?;
+            *next_tick += interval;
+            tick_count += 1;
+        }
+
+        // Any further missed ticks are skipped.
+        if tick_count == MAX_TICKS_AT_ONCE {
+            *next_tick = Instant::now() + interval;
+        }
+        Ok(tick_count > 0)
     }
 
     /// Writes the log and carries out decisions until there are none left.
@@ -728,122 +851,152 @@ impl RaftDriver {
                 return Err(RaftMemberError::Io(io::Error::other(reason)));
             }
             self.member.persisted()?;
-            let out = self.member.take_output();
-            let has_messages = !out.messages.is_empty();
-            let again = has_messages || out.new_commit.is_some() || out.new_role.is_some();
-            self.act(out)?;
+
+            let actions = self.member.take_output();
+            let has_messages = !actions.messages.is_empty();
+            let may_have_more =
+                has_messages || actions.new_commit.is_some() || actions.new_role.is_some();
+            self.apply_actions(actions)?;
             if has_messages {
-                // The transport sends them before the next write, which may be slow.
+                // Let the transport send the messages before the next write, which may be slow.
                 tokio::task::yield_now().await;
             }
-            if !again {
+            if !may_have_more {
                 return Ok(());
             }
         }
     }
 
-    fn act(&mut self, out: RaftPendingActions) -> Result<(), RaftMemberError> {
-        if out.truncated_phy_offset.is_some() {
+    /// Carries out the decisions of the member.
+    fn apply_actions(&mut self, actions: RaftPendingActions) -> Result<(), RaftMemberError> {
+        // This must precede the commit position; see the module's documentation.
+        if actions.truncated_phy_offset.is_some() {
             self.mark_pending_unknown();
         }
-        self.is_status_stale |= out.new_role.is_some() || out.new_membership.is_some();
-        if let Some(role) = out.new_role {
-            match role.role {
-                RaftRole::Leading => {
-                    if self.leader_term_and_is_master.map(|(term, _)| term) != Some(role.term) {
-                        self.leader_term_and_is_master = Some((role.term, false));
-                    }
-                }
-                _ => self.follow(role.role, role.term, role.leader)?,
-            }
-            let own = display_name(self.id, self.id);
-            let term = role.term;
-            match (role.role, role.leader) {
-                (RaftRole::Leading, _) => tracing::info!("{own} leads the group in term {term}"),
-                (RaftRole::Elected, _) => tracing::info!("{own} is elected in term {term}"),
-                (RaftRole::Removed, _) => tracing::info!("{own} is not a member of the group"),
-                (_, Some(leader)) => {
-                    let leader = display_name(self.id, leader);
-                    tracing::info!("{own} follows {leader} in term {term}");
-                }
-                (_, None) => tracing::info!("{own} waits for an election in term {term}"),
-            }
+
+        self.is_status_stale |= actions.new_role.is_some() || actions.new_membership.is_some();
+        if let Some(role) = actions.new_role {
+            self.change_role(role)?;
         }
-        if out.was_log_reset
+        if actions.was_log_reset
             && let Some(broker) = self.broker.upgrade()
         {
             broker.metadata_sync.set_filling(true);
         }
-        if let Some(position) = out.new_commit.map(|commit| commit.end_phy_offset)
-            && position
-                > self
-                    .client_visible_phy_offset
-                    .fetch_max(position, Ordering::AcqRel)
-        {
-            self.store.advance_confirm(position);
+
+        if let Some(commit) = actions.new_commit {
+            let position = commit.end_phy_offset;
+            let previous_position = self
+                .client_visible_phy_offset
+                .fetch_max(position, Ordering::AcqRel);
+            if position > previous_position {
+                self.store.advance_confirm(position);
+            }
         }
-        if let Some(conf) = out.new_membership {
-            self.connect(&conf);
+        if let Some(membership) = actions.new_membership {
+            self.connect(&membership);
         }
         self.become_master();
         self.update_master_address();
-        for message in out.messages {
-            let log = self.member.log();
-            let sent = self.transport.send(&message, |bytes| {
-                message.entries.iter().try_for_each(|e| log.read(e, bytes))
-            });
-            let sent = sent.unwrap_or_else(|error| {
-                // Retention has deleted the entries meanwhile, or a read failed. The follower will
-                // learn where the log begins now.
-                tracing::warn!(%error, member = display_name(self.id, message.to), "entries were not sent");
-                false
-            });
-            if !sent && !message.entries.is_empty() {
-                self.member.peer_lost(message.to);
-            }
+
+        for message in actions.messages {
+            self.send_message(&message);
         }
         Ok(())
     }
 
-    fn connect(&self, conf: &Membership) {
+    /// Adapts the broker to a new role of its member, and logs that role.
+    fn change_role(&mut self, state: RaftRoleState) -> Result<(), RaftMemberError> {
+        let term = state.term;
+        if state.role != RaftRole::Leading {
+            self.follow(state.role, term, state.leader)?;
+        } else if self.leader_term.is_none_or(|current| current.term != term) {
+            self.leader_term = Some(LeaderTerm {
+                term,
+                is_master: false,
+            });
+        }
+
+        let name = display_name(self.id, self.id);
+        match (state.role, state.leader) {
+            (RaftRole::Leading, _) => tracing::info!("{name} leads the group in term {term}"),
+            (RaftRole::Elected, _) => tracing::info!("{name} is elected in term {term}"),
+            (RaftRole::Removed, _) => tracing::info!("{name} is not a member of the group"),
+            (_, Some(leader_id)) => {
+                let leader = display_name(self.id, leader_id);
+                tracing::info!("{name} follows {leader} in term {term}");
+            }
+            (_, None) => tracing::info!("{name} waits for an election in term {term}"),
+        }
+        Ok(())
+    }
+
+    /// Queues a message with the frames of its entries. If entries cannot be queued, the member
+    /// treats the peer as lost.
+    #[inline]
+    fn send_message(&mut self, message: &RaftPeerMessage) {
+        let log = self.member.log();
+        let result = self.transport.send(message, |bytes| {
+            message
+                .entries
+                .iter()
+                .try_for_each(|entry| log.read(entry, bytes))
+        });
+        let is_queued = result.unwrap_or_else(|error| {
+    // Retention has deleted the entries meanwhile, or a read failed. The follower will learn where
+    // the log begins now.
+            tracing::warn!(%error, member = display_name(self.id, message.to), "entries were not sent");
+    false
+});
+
+        if !is_queued && !message.entries.is_empty() {
+            self.member.peer_lost(message.to);
+        }
+    }
+
+    /// Makes the transport keep connections to the members of this membership.
+    fn connect(&self, membership: &Membership) {
         let mut peers = BTreeMap::new();
-        for id in conf.voters.iter().chain(&conf.learners) {
-            if let Some(address) = conf
+        for id in membership.voters.iter().chain(&membership.learners) {
+            let address = membership
                 .addresses
                 .get(id)
-                .or_else(|| self.configured_peers.get(id))
-            {
+                .or_else(|| self.configured_peers.get(id));
+            if let Some(address) = address {
                 peers.insert(*id, address.clone());
             }
         }
+
         if !peers.contains_key(&self.id) {
-            // This member does not belong to the group, or not yet. The configured members know
-            // more.
+            // This member does not belong to the group, or not yet. The configured members may know
+            // a newer membership.
             peers = self.configured_peers.clone();
         }
         self.transport.set_peers(&peers);
     }
 
-    /// Answers the sends that are not committed with "outcome unknown".
+    /// Responds with "outcome unknown" to the send requests whose messages are not committed.
     fn mark_pending_unknown(&self) {
         if let Some(broker) = self.broker.upgrade() {
             broker.mark_unknown_behind(self.client_visible_phy_offset.load(Ordering::Acquire));
         }
     }
 
+    /// Adapts the broker and the store to any role other than [`RaftRole::Leading`].
     fn follow(
         &mut self,
         role: RaftRole,
         term: u64,
         leader: Option<u64>,
     ) -> Result<(), RaftMemberError> {
-        if self.leader_term_and_is_master.take().is_some() {
+        if self.leader_term.take().is_some() {
             self.step_down(match role {
                 RaftRole::Removed => RoleAfterStepDown::Undecided,
                 _ => RoleAfterStepDown::Slave(self.broker_id()),
             });
         }
         self.set_non_leader_role(role, term, leader);
+
         // This comes last, because it waits for the thread that is writing, which may itself wait
         // for a disk that hangs.
         if role != RaftRole::Elected {
@@ -857,12 +1010,14 @@ impl RaftDriver {
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
+
         let leadership = Leadership::of(&broker);
         let term = term.max(1);
         let is_undecided = broker.node.role.role() == role::ReplicaRole::Undecided;
-        if role == RaftRole::Removed || is_undecided && leader.is_none() {
+        if role == RaftRole::Removed || (is_undecided && leader.is_none()) {
             return leadership.withdraw(term);
         }
+
         let master = MasterAddress {
             address: leader.and_then(|id| self.peers.address(id)),
             ha_address: None,
@@ -882,31 +1037,39 @@ impl RaftDriver {
         }
     }
 
-    /// If the broker lost its role while the thread hung, sets the role that it has now.
+    /// If the watchdog took the broker's role away while this thread hung, gives the broker the
+    /// role that its member has now.
     fn restore_role(&mut self) -> Result<(), RaftMemberError> {
-        if !std::mem::take(&mut *self.watchdog.deposed()) {
+        let was_deposed = std::mem::take(&mut *self.watchdog.deposed());
+        if !was_deposed {
             return Ok(());
         }
-        if let Some((_, is_published)) = &mut self.leader_term_and_is_master {
-            *is_published = false;
-            // It opens again when all that was appended is committed, and so part of the state.
+
+        if let Some(leader_term) = &mut self.leader_term {
+            leader_term.is_master = false;
+            // The gate opens again when all appended entries are committed, and so part of the
+            // state.
             self.store.close_gate();
             self.become_master();
             return Ok(());
         }
-        let now = self.member.role();
-        self.follow(now.role, now.term, now.leader)
+        let state = self.member.role();
+        self.follow(state.role, state.term, state.leader)
     }
 
-    fn look_at_disk(&mut self) {
-        let room = self
+    /// Tells the member whether the store accepts appends, and logs when its eligibility to lead
+    /// changes.
+    fn check_disk(&mut self) {
+        let has_space = self
             .commit_log_health
             .accepts_appends(CommitLogHealthSample::of(&self.store), Instant::now());
-        self.member.set_has_space(room);
+        self.member.set_has_space(has_space);
+
         let ineligibility = self.member.ineligibility();
-        if ineligibility == std::mem::replace(&mut self.ineligibility, ineligibility) {
+        if ineligibility == self.ineligibility {
             return;
         }
+        self.ineligibility = ineligibility;
         self.is_status_stale = true;
         match ineligibility {
             Some(why) => tracing::warn!(%why, "this member cannot be leader now"),
@@ -914,65 +1077,71 @@ impl RaftDriver {
         }
     }
 
-    /// Makes the broker the master of its group when all messages of earlier leaders are in their
-    /// queues.
+    /// If this member leads, makes the broker the master of its group once all messages of earlier
+    /// leaders are in their queues.
     fn become_master(&mut self) {
-        let Some((term, is_published)) = self.leader_term_and_is_master else {
+        let Some(LeaderTerm { term, is_master }) = self.leader_term else {
             return;
         };
         if !self.store.gate_is_open() && self.store.open_gate(term).is_err() {
-            // Some of them are not in their queues yet.
+            // Some messages of earlier leaders are not in their queues yet.
             return;
         }
-        if is_published {
+        if is_master {
             return;
         }
+
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
-        self.leader_term_and_is_master = Some((term, true));
+        self.leader_term = Some(LeaderTerm {
+            term,
+            is_master: true,
+        });
         let leadership = Leadership::of(&broker);
         leadership.lead(leadership.prepare(), term);
     }
 
-    /// A follower sends offsets that were committed to it to the leader's main address, which the
-    /// leader sends in its greeting.
+    /// Gives a follower the leader's main address, once the leader's greeting has announced it. The
+    /// follower forwards the offsets that consumers commit to that address.
     fn update_master_address(&self) {
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
-        let now = broker.node.role.current();
-        if now.role != role::ReplicaRole::Slave || now.master.address.is_some() {
+        let broker_role = broker.node.role.current();
+        if broker_role.role != role::ReplicaRole::Slave || broker_role.master.address.is_some() {
             return;
         }
+
         let Some(leader) = self.member.role().leader else {
             return;
         };
         if let Some(address) = self.peers.address(leader) {
-            Leadership::of(&broker).update_master(|known| known.address = Some(address));
+            Leadership::of(&broker).update_master(|master| master.address = Some(address));
         }
     }
 
-    /// Lets retention delete entries that are applied. When it has deleted some, the member drops
-    /// old configurations.
+    /// Lets retention delete the entries that are applied. When retention has deleted some, the
+    /// member drops its old memberships.
     fn compact(&mut self) -> Result<(), RaftMemberError> {
-        let needed = self.member.compactable();
-        if needed != self.first_retained_index {
-            self.first_retained_index = needed;
-            if let Err(error) = self.store.allow_deletion_before(needed) {
+        let first_needed_index = self.member.compactable();
+        if first_needed_index != self.first_retained_index {
+            self.first_retained_index = first_needed_index;
+            if let Err(error) = self.store.allow_deletion_before(first_needed_index) {
                 tracing::debug!(%error, "retention waits");
             }
         }
-        let base = self.store.compacted_entry().index;
-        if base != self.log_base_index {
-            self.log_base_index = base;
+
+        let base_index = self.store.compacted_entry().index;
+        if base_index != self.log_base_index {
+            self.log_base_index = base_index;
             self.member.compacted()?;
         }
         Ok(())
     }
 
-    /// Makes a learner a voter when it has nearly all entries.
-    fn promote(&mut self, status: &RaftStatus) -> Result<(), RaftMemberError> {
+    /// Promotes each learner that has nearly all entries to a voter.
+    fn promote_learners(&mut self, status: &RaftStatus) -> Result<(), RaftMemberError> {
         for learner in status.peers.iter().filter(|m| !m.voter) {
             let id = learner.id;
             match self.member.propose(RaftMembershipChange::Promote { id })? {
@@ -993,30 +1162,31 @@ impl RaftDriver {
 
     /// Registers with the name servers some time after a member came back ([`REGISTER_AFTER`]).
     fn reregister(&mut self, status: &RaftStatus) {
-        let active: BTreeSet<u64> = status
+        let active_peers: BTreeSet<u64> = status
             .peers
             .iter()
             .filter(|m| m.is_recently_active)
             .map(|m| m.id)
             .collect();
         let now = Instant::now();
-        if !active.is_subset(&self.active_peers) {
+        if !active_peers.is_subset(&self.active_peers) {
             self.namesrv_registration_due_at = Some(now + REGISTER_AFTER);
         }
-        self.active_peers = active;
-        if self
+        self.active_peers = active_peers;
+
+        let is_due = self
             .namesrv_registration_due_at
-            .take_if(|at| *at <= now)
-            .is_some()
-            && let Some(broker) = self.broker.upgrade()
-        {
+            .take_if(|due_at| *due_at <= now)
+            .is_some();
+        if is_due && let Some(broker) = self.broker.upgrade() {
             broker.node.registrar.register_all();
         }
     }
 
-    /// The member cannot continue: its broker still serves pulls, but accepts no sends.
+    /// Steps down after the member has failed. The broker still serves pulls, but accepts no
+    /// messages.
     fn resign(&mut self) {
-        self.leader_term_and_is_master = None;
+        self.leader_term = None;
         self.step_down(RoleAfterStepDown::Undecided);
     }
 }

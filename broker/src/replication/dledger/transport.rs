@@ -1,15 +1,16 @@
 //! TCP connections between the members, on the ports of `dLegerPeers`. There are two in each
-//! direction: entries have a connection of their own, so that heartbeats, votes and answers never
-//! wait behind them.
+//! direction: entries have a connection of their own, so that heartbeats, votes and responses never
+//! queue after them.
 //!
-//! A connection begins with a greeting (`greeting`). Messages follow: `length of the message (4)`,
-//! `length of its frames (4)`, the message ([`RaftPeerMessage::encode`]), its frames. An invalid or
-//! too long message closes the connection. Messages may get lost; Raft does not need more.
+//! A connection begins with a greeting ([`handshake`]). Each message that follows consists of its
+//! length (4 bytes), the length of its frames (4 bytes), the message ([`RaftPeerMessage::encode`])
+//! and its frames. An invalid or oversized message closes the connection. Messages may get lost,
+//! which Raft tolerates.
 //!
-//! The transport's tasks run on the group's thread whenever that waits, so a message is read,
-//! handled and answered without waking another thread. Each member has a limit of bytes that were
-//! received and not handled yet. When a member has reached it, nothing more is read from its
-//! connection.
+//! The transport's tasks run on the group's thread whenever that thread waits, so a message is
+//! read, handled and answered without waking another thread. Each member has a receive budget,
+//! which limits its bytes that were received but not yet handled. While that budget is used up,
+//! nothing more is read from the member's connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -34,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 use super::handshake::{self, RaftChannelKind, RaftPeerHandshakeError};
 pub use super::handshake::{RaftHandshakeMemberInfo, RaftPeerSegmentSizeMismatch};
 
-/// Limit for opening a connection; then it is tried again.
+/// How long opening a connection may take before it is retried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection that sends no greeting within this time is closed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,32 +47,37 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const ABSENT_AFTER: Duration = Duration::from_secs(5);
 /// Pause between two attempts to connect.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Limit of bytes that wait to be sent to one member; further messages are dropped.
+/// The maximum number of bytes that wait to be sent on a member's connection for entries. Further
+/// messages are dropped.
 const ENTRY_OUTBOX_BYTES: usize = 64 * 1024 * 1024;
+/// The maximum number of bytes that wait to be sent on a member's control connection.
 const CONTROL_OUTBOX_BYTES: usize = 1024 * 1024;
-/// Limit of bytes that were received from one member and not handled yet. A larger message uses all
-/// of it.
+/// The receive budget of a member's connection for entries, in bytes. A larger message uses all of
+/// it.
 const ENTRY_RECEIVE_BYTES: usize = 8 * 1024 * 1024;
+/// The receive budget of a member's control connection, in bytes.
 const CONTROL_RECEIVE_BYTES: usize = 1024 * 1024;
-/// A message counts as this many bytes more than it has.
+/// The bytes that each message is charged against the receive budget in addition to its size.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
-/// Limit of connections without a greeting; for a new one the oldest is closed.
+/// The maximum number of connections that have not sent a greeting. A further one closes the
+/// oldest.
 const MAX_PENDING_HANDSHAKES: usize = 16;
-/// Limit of connections from ids that this member does not know (yet); for a new one the oldest is
-/// closed.
+/// The maximum number of connections from ids that this member does not know (yet). A further one
+/// closes the oldest.
 const MAX_UNKNOWN_PEERS: usize = 8;
 /// Size of the read buffer of each connection.
 const READ_BUFFER: usize = 256 * 1024;
-/// Small messages that wait are sent together, up to this many bytes.
+/// Small queued messages are combined into one write of up to this many bytes.
 const WRITE_BYTES: usize = 64 * 1024;
-/// Buffer for a message without frames; most messages fit.
+/// The buffer size for an encoded message without its frames. Most messages fit.
 const ENVELOPE: usize = 512;
 /// At most one warning about refused connections is logged in this time.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Gets messages and events in the transport's tasks, so its methods must not wait.
+/// Receives the messages and events of the transport. Its methods run in the transport's tasks, so
+/// they must not block.
 pub trait RaftTransportEventHandler: Send + Sync + 'static {
-    /// A message arrived. It counts against its sender's limit until it is dropped.
+    /// A message arrived. It is charged to its sender's receive budget until it is dropped.
     fn on_message(&self, delivery: InboundRaftMessage);
     /// A connection to or from a member was lost, and there is no newer one.
     fn on_peer_lost(&self, id: u64);
@@ -84,7 +90,8 @@ pub trait RaftTransportEventHandler: Send + Sync + 'static {
     fn on_failure(&self);
 }
 
-/// A message with the frames of its entries. It counts against its sender's limit while it exists.
+/// A received message with the frames of its entries. It is charged to its sender's receive budget
+/// while it exists.
 pub struct InboundRaftMessage {
     /// The message.
     pub message: RaftPeerMessage,
@@ -96,60 +103,69 @@ pub struct InboundRaftMessage {
 /// Messages that wait to be sent on one connection.
 struct RaftPeerOutbox {
     max_bytes: usize,
-    messages_and_total_bytes: Mutex<(VecDeque<Vec<u8>>, usize)>,
+    queue: Mutex<OutboxQueue>,
     not_empty: Notify,
+}
+
+#[derive(Default)]
+struct OutboxQueue {
+    messages: VecDeque<Vec<u8>>,
+    /// The size of the queued messages, and of those that are being written.
+    total_bytes: usize,
 }
 
 impl RaftPeerOutbox {
     fn new(channel: RaftChannelKind) -> Self {
         Self {
             max_bytes: match channel {
-                RaftChannelKind::Words => CONTROL_OUTBOX_BYTES,
+                RaftChannelKind::Control => CONTROL_OUTBOX_BYTES,
                 RaftChannelKind::Entries => ENTRY_OUTBOX_BYTES,
             },
-            messages_and_total_bytes: Mutex::default(),
+            queue: Mutex::default(),
             not_empty: Notify::new(),
         }
     }
 
-    fn is_full(&self, more: usize) -> bool {
-        let queue = self.messages_and_total_bytes.lock();
-        queue.1 + more > self.max_bytes && !queue.0.is_empty()
+    /// Whether a message of this size would exceed the limit. An empty outbox accepts any message.
+    fn is_full(&self, message_bytes: usize) -> bool {
+        let queue = self.queue.lock();
+        queue.total_bytes + message_bytes > self.max_bytes && !queue.messages.is_empty()
     }
 
-    fn push(&self, bytes: Vec<u8>) {
-        let mut queue = self.messages_and_total_bytes.lock();
-        queue.1 += bytes.len();
-        queue.0.push_back(bytes);
+    fn push(&self, message: Vec<u8>) {
+        let mut queue = self.queue.lock();
+        queue.total_bytes += message.len();
+        queue.messages.push_back(message);
         drop(queue);
         self.not_empty.notify_one();
     }
 
-    /// Takes what is sent with one write: one message, or several small ones.
+    /// Takes the bytes for one write: one message, or several small ones.
     fn pop(&self) -> Option<Vec<u8>> {
-        let mut queue = self.messages_and_total_bytes.lock();
-        let mut bytes = queue.0.pop_front()?;
-        while let Some(next) = queue.0.front()
+        let mut queue = self.queue.lock();
+        let mut bytes = queue.messages.pop_front()?;
+        while let Some(next) = queue.messages.front()
             && bytes.len() + next.len() <= WRITE_BYTES
         {
             bytes.extend_from_slice(next);
-            queue.0.pop_front();
+            queue.messages.pop_front();
         }
         Some(bytes)
     }
 
-    /// Notes that this many bytes were sent or dropped.
+    /// Records that this many bytes from [`Self::pop`] were sent or dropped.
     fn sent(&self, bytes: usize) {
-        let mut queue = self.messages_and_total_bytes.lock();
-        queue.1 = queue.1.saturating_sub(bytes);
+        let mut queue = self.queue.lock();
+        queue.total_bytes = queue.total_bytes.saturating_sub(bytes);
     }
 
     fn clear(&self) {
-        *self.messages_and_total_bytes.lock() = (VecDeque::new(), 0);
+        *self.queue.lock() = OutboxQueue::default();
     }
 }
 
-struct OutboundChannelsToRaftPeer {
+/// The outgoing connections to one member.
+struct OutboundPeer {
     address: String,
     outboxes: [Arc<RaftPeerOutbox>; RaftChannelKind::ALL.len()],
     stop: CancellationToken,
@@ -162,102 +178,115 @@ pub struct RaftPeerTransport {
     resolver: HostResolver,
     tls: Arc<TlsContext>,
     handler: Arc<dyn RaftTransportEventHandler>,
-    peers: Mutex<BTreeMap<u64, OutboundChannelsToRaftPeer>>,
+    peers: Mutex<BTreeMap<u64, OutboundPeer>>,
     inbound: Arc<Mutex<InboundRaftConnections>>,
 }
 
 impl RaftPeerTransport {
-    /// Starts to listen. The connections make progress while the caller blocks on `runtime`, and
-    /// end with it.
+    /// Starts to accept connections. The connections make progress while the caller blocks on
+    /// `runtime`, and end when it is dropped.
     pub fn start(
         runtime: &runtime::task::Runtime,
         identity: RaftHandshakeMemberInfo,
         listener: runtime::net::UnregisteredTcpListener,
-        receiver: Arc<dyn RaftTransportEventHandler>,
+        handler: Arc<dyn RaftTransportEventHandler>,
         tls: Arc<TlsContext>,
     ) -> io::Result<Self> {
         let handle = runtime.handle().clone();
         let listener = {
-            let _inside = runtime.enter();
+            let _runtime_guard = runtime.enter();
             listener.register()?
         };
+
         let inbound = Arc::<Mutex<InboundRaftConnections>>::default();
         let acceptor = Arc::new(RaftConnectionAcceptor {
             identity: identity.clone(),
-            handler: Arc::clone(&receiver),
+            handler: Arc::clone(&handler),
             inbound: Arc::clone(&inbound),
             warning_throttle: WarningThrottle::default(),
             tls: Arc::clone(&tls),
         });
-        let accepting = handle.spawn(accept(listener, acceptor));
-        handle.spawn(report_panic(accepting, Arc::clone(&receiver)));
+        let accept_task = handle.spawn(accept(listener, acceptor));
+        handle.spawn(report_panic(accept_task, Arc::clone(&handler)));
+
         Ok(Self {
             runtime: handle,
             identity,
             resolver: HostResolver::from_env(),
             tls,
-            handler: receiver,
+            handler,
             peers: Mutex::default(),
             inbound,
         })
     }
 
-    /// Keeps connections to exactly these members (`host:port`), except this one.
-    pub fn set_peers(&self, wanted: &BTreeMap<u64, String>) {
-        self.inbound.lock().know(wanted.keys().copied().collect());
+    /// Keeps connections to exactly these members, given as `host:port` by id. This member's own id
+    /// is skipped.
+    pub fn set_peers(&self, addresses: &BTreeMap<u64, String>) {
+        self.inbound
+            .lock()
+            .set_known_peers(addresses.keys().copied().collect());
+
         let mut peers = self.peers.lock();
         peers.retain(|id, peer| {
-            let stays = wanted.get(id) == Some(&peer.address);
-            if !stays {
+            let is_unchanged = addresses.get(id) == Some(&peer.address);
+            if !is_unchanged {
                 peer.stop.cancel();
             }
-            stays
+            is_unchanged
         });
-        for (&id, address) in wanted {
-            if id == self.identity.id || peers.contains_key(&id) {
-                continue;
+
+        for (&id, address) in addresses {
+            if id != self.identity.id {
+                peers
+                    .entry(id)
+                    .or_insert_with(|| self.start_peer(id, address));
             }
-            let stop = CancellationToken::new();
-            let outboxes = RaftChannelKind::ALL.map(|channel| {
-                let outbox = Arc::new(RaftPeerOutbox::new(channel));
-                let calling = connect_loop(
-                    (id, display_name(self.identity.id, id)),
-                    address.clone(),
-                    handshake::encode(&self.identity, channel),
-                    (self.resolver.clone(), Arc::clone(&self.tls)),
-                    Arc::clone(&outbox),
-                    Arc::clone(&self.handler),
-                    channel,
-                );
-                let stop = stop.clone();
-                let task = self.runtime.spawn(async move {
-                    tokio::select! {
-                        () = stop.cancelled() => {}
-                        () = calling => {}
-                    }
-                });
-                let handler = Arc::clone(&self.handler);
-                self.runtime.spawn(report_panic(task, handler));
-                outbox
-            });
-            peers.insert(
-                id,
-                OutboundChannelsToRaftPeer {
-                    address: address.clone(),
-                    outboxes,
-                    stop,
-                },
-            );
         }
     }
 
-    /// Queues a message and never waits; the message may get lost. `frames` appends the frames of
-    /// its entries. Returns false when too much waits for that member already, or when the member
-    /// is unknown.
+    /// Starts the tasks that keep the outgoing connections to a member open.
+    fn start_peer(&self, id: u64, address: &str) -> OutboundPeer {
+        let stop = CancellationToken::new();
+        let outboxes = RaftChannelKind::ALL.map(|channel| {
+            let outbox = Arc::new(RaftPeerOutbox::new(channel));
+            let connector = PeerConnector {
+                id,
+                name: display_name(self.identity.id, id),
+                address: address.to_owned(),
+                channel,
+                greeting: handshake::encode(&self.identity, channel),
+                resolver: self.resolver.clone(),
+                tls: Arc::clone(&self.tls),
+                outbox: Arc::clone(&outbox),
+                handler: Arc::clone(&self.handler),
+            };
+
+            let stop = stop.clone();
+            let task = self.runtime.spawn(async move {
+                tokio::select! {
+                    () = stop.cancelled() => {}
+                    () = connector.run() => {}
+                }
+            });
+            let handler = Arc::clone(&self.handler);
+            self.runtime.spawn(report_panic(task, handler));
+            outbox
+        });
+
+        OutboundPeer {
+            address: address.to_owned(),
+            outboxes,
+            stop,
+        }
+    }
+
+    /// Queues a message without waiting; the message may get lost. `append_frames` appends the
+    /// frames of its entries. Returns false if the member is unknown or its outbox is full.
     pub fn send(
         &self,
         message: &RaftPeerMessage,
-        frames: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        append_frames: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<bool> {
         let outbox = {
             let peers = self.peers.lock();
@@ -268,6 +297,8 @@ impl RaftPeerTransport {
                 None => return Ok(false),
             }
         };
+
+        // The first 8 bytes are the lengths of the message and of its frames.
         let frames_len = message.frames_len();
         let mut bytes = Vec::with_capacity(ENVELOPE + usize::try_from(frames_len).unwrap_or(0));
         bytes.resize(8, 0);
@@ -275,77 +306,97 @@ impl RaftPeerTransport {
         let length = (bytes.len() - 8) as u32;
         bytes[..4].copy_from_slice(&length.to_be_bytes());
         bytes[4..8].copy_from_slice(&(frames_len as u32).to_be_bytes());
-        // This check comes before the frames are read, so a member that is away costs nothing.
+
+        // This check comes before the frames are read, so that an unreachable member costs no
+        // reads.
         if outbox.is_full(bytes.len() + frames_len as usize) {
             return Ok(false);
         }
-        frames(&mut bytes)?;
+        append_frames(&mut bytes)?;
         outbox.push(bytes);
         Ok(true)
     }
 }
 
-/// Connects to a member again and again, and sends it the messages of its outbox.
-async fn connect_loop(
-    (id, member): (u64, String),
+/// Keeps one outgoing connection to a member open.
+struct PeerConnector {
+    id: u64,
+    /// The member's name in log messages.
+    name: String,
     address: String,
-    greeting: Vec<u8>,
-    (resolver, tls): (HostResolver, Arc<TlsContext>),
-    outbox: Arc<RaftPeerOutbox>,
-    receiver: Arc<dyn RaftTransportEventHandler>,
     channel: RaftChannelKind,
-) {
-    let mut log_throttle = LogThrottle::default();
-    let mut tried = Instant::now();
-    loop {
-        let connected = connect(&resolver, &tls, &address).await;
-        if let Err(error) = &connected
-            // Only one of the two connections logs this. It is not logged at once, because the
-            // members of a group start one after the other.
-            && matches!(channel, RaftChannelKind::Words)
-            && tried.elapsed() >= ABSENT_AFTER
-            && log_throttle.record_failure(Instant::now(), &error.to_string())
-        {
-            tracing::warn!(
-                "no connection to {member} of this group at {address}: {error}. Without a majority the group takes no messages; check dLegerPeers, and that the member runs"
-            );
-        }
-        if let Ok(mut stream) = connected {
-            if let Some(after) = log_throttle.record_success(Instant::now()) {
-                tracing::info!("connected to {member} again after {} s", after.as_secs());
+    greeting: Vec<u8>,
+    resolver: HostResolver,
+    tls: Arc<TlsContext>,
+    outbox: Arc<RaftPeerOutbox>,
+    handler: Arc<dyn RaftTransportEventHandler>,
+}
+
+impl PeerConnector {
+    /// Sends the messages of the outbox to the member, and reconnects whenever the connection
+    /// breaks.
+    async fn run(self) {
+        let member = &self.name;
+        let address = &self.address;
+        let mut log_throttle = LogThrottle::default();
+        let mut disconnected_at = Instant::now();
+
+        loop {
+            match connect(&self.resolver, &self.tls, address).await {
+                Ok(mut stream) => {
+                    if let Some(outage) = log_throttle.record_success(Instant::now()) {
+                        tracing::info!("connected to {member} again after {} s", outage.as_secs());
+                    }
+                    set_socket_options(stream.socket());
+
+                    // Messages that waited for a connection are stale.
+                    self.outbox.clear();
+                    if write(&mut stream, &self.greeting).await {
+                        send_loop(&mut stream, &self.outbox).await;
+                    }
+
+                    self.handler.on_peer_lost(self.id);
+                    disconnected_at = Instant::now();
+                }
+                Err(error) => {
+                    // Only one of the two connections logs the failure, and not at once, because
+                    // the members of a group start one after the other.
+                    let should_log = self.channel == RaftChannelKind::Control
+                        && disconnected_at.elapsed() >= ABSENT_AFTER;
+                    if should_log && log_throttle.record_failure(Instant::now(), &error.to_string())
+                    {
+                        tracing::warn!(
+                            "no connection to {member} of this group at {address}: {error}. Without a majority the group takes no messages; check dLegerPeers, and that the member runs"
+                        );
+                    }
+                }
             }
-            set_socket_options(stream.socket());
-            // Messages that waited for a connection are outdated.
-            outbox.clear();
-            if write(&mut stream, &greeting).await {
-                send_loop(&mut stream, &outbox).await;
-            }
-            receiver.on_peer_lost(id);
-            tried = Instant::now();
+            tokio::time::sleep(RETRY_AFTER).await;
         }
-        tokio::time::sleep(RETRY_AFTER).await;
     }
 }
 
+/// Connects to the first address of `name` (`host:port`) that accepts the connection.
 async fn connect(
     resolver: &HostResolver,
     tls: &TlsContext,
     name: &str,
 ) -> io::Result<MaybeTlsStream> {
-    let late = |_| {
+    let timeout_error = |_| {
         let message = format!("no answer within {CONNECT_TIMEOUT:?}");
         io::Error::new(io::ErrorKind::TimedOut, message)
     };
-    let found = timeout(CONNECT_TIMEOUT, resolver.resolve(name)).await;
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "it has no address");
-    for address in found.map_err(late)?? {
+
+    let lookup = timeout(CONNECT_TIMEOUT, resolver.resolve(name)).await;
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "it has no address");
+    for address in lookup.map_err(timeout_error)?? {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return tls.connect(name, stream).await,
-            Ok(Err(error)) => last = error,
-            Err(elapsed) => last = late(elapsed),
+            Ok(Err(error)) => last_error = error,
+            Err(elapsed) => last_error = timeout_error(elapsed),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 fn set_socket_options(stream: &TcpStream) {
@@ -365,37 +416,37 @@ async fn write(stream: &mut MaybeTlsStream, mut bytes: &[u8]) -> bool {
     true
 }
 
-/// Sends the messages of the outbox until the connection breaks. The other side sends nothing here,
-/// so a successful read means that it closed the connection.
+/// Sends the messages of the outbox until the connection breaks. The other side never sends on this
+/// connection, so a read returns only when the connection is closed.
 async fn send_loop(stream: &mut MaybeTlsStream, outbox: &RaftPeerOutbox) {
-    let mut nothing = [0];
+    let mut read_buffer = [0];
     loop {
         match outbox.pop() {
             Some(bytes) => {
-                let written = write(stream, &bytes).await;
+                let is_written = write(stream, &bytes).await;
                 outbox.sent(bytes.len());
-                if !written {
+                if !is_written {
                     return;
                 }
             }
             None => {
                 tokio::select! {
                     () = outbox.not_empty.notified() => {}
-                    _ = stream.read(&mut nothing) => return,
+                    _ = stream.read(&mut read_buffer) => return,
                 }
             }
         }
     }
 }
 
-/// A connection that another program opened. A later one has a higher number.
+/// An accepted connection. A later connection has a higher `accept_sequence`.
 struct InboundRaftConnection {
     accept_sequence: u64,
     stop: CancellationToken,
 }
 
-/// Accepted connections: for each member the newest one for each purpose, and a few of unknown
-/// programs.
+/// The accepted connections: the newest one of each member for each channel, and a few from unknown
+/// ids.
 #[derive(Default)]
 struct InboundRaftConnections {
     last_accept_sequence: u64,
@@ -403,132 +454,151 @@ struct InboundRaftConnections {
     /// Connections without a greeting, oldest first.
     awaiting_handshake: VecDeque<InboundRaftConnection>,
     established: BTreeMap<(u64, RaftChannelKind), InboundRaftConnection>,
-    /// Limits of the members. They outlive the connections, because messages of an old connection
-    /// may not be handled yet.
+    /// The receive budgets of the members. They outlive the connections, because messages of an old
+    /// connection may not be handled yet.
     receive_budgets: BTreeMap<(u64, RaftChannelKind), RaftPeerReceiveBudget>,
 }
 
-/// Bytes of one member's messages that may still be received.
+/// The number of bytes that may still be received from a member before its messages are handled.
 type RaftPeerReceiveBudget = Arc<Semaphore>;
-/// All unknown ids share one limit.
+/// The id under which all unknown ids share one receive budget.
 const UNKNOWN_PEER_ID: u64 = 0;
 
 impl InboundRaftConnections {
-    fn know(&mut self, ids: BTreeSet<u64>) {
+    /// Sets the ids of the group's members, and drops the receive budgets of former members.
+    fn set_known_peers(&mut self, ids: BTreeSet<u64>) {
         self.receive_budgets
             .retain(|(id, _), _| *id == UNKNOWN_PEER_ID || ids.contains(id));
         self.peer_ids = ids;
     }
 
-    fn came(&mut self) -> InboundRaftConnection {
+    /// Adds a connection that was just accepted. If too many have not sent a greeting, the oldest
+    /// of them is closed.
+    fn register_connection(&mut self) -> InboundRaftConnection {
         self.last_accept_sequence += 1;
         if self.awaiting_handshake.len() >= MAX_PENDING_HANDSHAKES
             && let Some(oldest) = self.awaiting_handshake.pop_front()
         {
             oldest.stop.cancel();
         }
-        let serial = self.last_accept_sequence;
+
+        let accept_sequence = self.last_accept_sequence;
         let stop = CancellationToken::new();
         self.awaiting_handshake.push_back(InboundRaftConnection {
-            accept_sequence: serial,
+            accept_sequence,
             stop: stop.clone(),
         });
         InboundRaftConnection {
-            accept_sequence: serial,
+            accept_sequence,
             stop,
         }
     }
 
-    /// Registers a connection after its greeting and returns the limit for its messages. `None` if
-    /// a later connection of the same member has already sent its greeting.
+    /// Registers a connection after its greeting, and returns the receive budget for its messages.
+    /// Returns `None` if a later connection of the same member has already sent its greeting.
     fn complete_handshake(
         &mut self,
-        number: u64,
+        accept_sequence: u64,
         id: u64,
         channel: RaftChannelKind,
     ) -> Option<RaftPeerReceiveBudget> {
-        let at = self
+        let index = self
             .awaiting_handshake
             .iter()
-            .position(|c| c.accept_sequence == number)?;
-        let caller = self.awaiting_handshake.remove(at)?;
+            .position(|c| c.accept_sequence == accept_sequence)?;
+        let connection = self.awaiting_handshake.remove(index)?;
+
         let key = (id, channel);
-        if self
+        let is_superseded = self
             .established
             .get(&key)
-            .is_some_and(|c| c.accept_sequence > number)
-        {
+            .is_some_and(|c| c.accept_sequence > accept_sequence);
+        if is_superseded {
             return None;
         }
-        // Closes the previous connection, whose end may not be known yet.
-        if let Some(before) = self.established.remove(&key) {
-            before.stop.cancel();
+
+        // Close the previous connection, which may have broken without this member noticing.
+        if let Some(previous) = self.established.remove(&key) {
+            previous.stop.cancel();
         }
-        let stranger = !self.peer_ids.contains(&id);
-        if stranger {
-            let strangers = self
-                .established
-                .iter()
-                .filter(|((id, _), _)| !self.peer_ids.contains(id));
-            let oldest = strangers
-                .clone()
-                .min_by_key(|(_, c)| c.accept_sequence)
-                .map(|(key, _)| *key);
-            if strangers.count() >= MAX_UNKNOWN_PEERS
-                && let Some(oldest) = oldest.and_then(|key| self.established.remove(&key))
-            {
-                oldest.stop.cancel();
-            }
+        let is_known_peer = self.peer_ids.contains(&id);
+        if !is_known_peer {
+            self.make_room_for_unknown_peer();
         }
-        self.established.insert(key, caller);
-        let whose = if stranger { UNKNOWN_PEER_ID } else { id };
-        let room = self
+        self.established.insert(key, connection);
+
+        let budget_id = if is_known_peer { id } else { UNKNOWN_PEER_ID };
+        let budget = self
             .receive_budgets
-            .entry((whose, channel))
-            .or_insert_with(|| Arc::new(Semaphore::new(room_of(channel))));
-        Some(Arc::clone(room))
+            .entry((budget_id, channel))
+            .or_insert_with(|| Arc::new(Semaphore::new(receive_budget_bytes(channel))));
+        Some(Arc::clone(budget))
     }
 
-    /// Removes a connection. Returns the member if this was its newest connection.
-    fn remove(&mut self, number: u64) -> Option<u64> {
+    /// Closes the oldest connection from an unknown id, if there are [`MAX_UNKNOWN_PEERS`] of them.
+    fn make_room_for_unknown_peer(&mut self) {
+        let unknown_connections = self
+            .established
+            .iter()
+            .filter(|((id, _), _)| !self.peer_ids.contains(id));
+        if unknown_connections.clone().count() < MAX_UNKNOWN_PEERS {
+            return;
+        }
+
+        let oldest_key = unknown_connections
+            .min_by_key(|(_, c)| c.accept_sequence)
+            .map(|(key, _)| *key);
+        if let Some(oldest) = oldest_key.and_then(|key| self.established.remove(&key)) {
+            oldest.stop.cancel();
+        }
+    }
+
+    /// Removes a connection. Returns the id of its member if this was the member's newest
+    /// connection.
+    fn remove(&mut self, accept_sequence: u64) -> Option<u64> {
         self.awaiting_handshake
-            .retain(|c| c.accept_sequence != number);
+            .retain(|c| c.accept_sequence != accept_sequence);
         let (&key, _) = self
             .established
             .iter()
-            .find(|(_, c)| c.accept_sequence == number)?;
+            .find(|(_, c)| c.accept_sequence == accept_sequence)?;
         self.established.remove(&key);
         Some(key.0)
     }
 }
 
-fn room_of(channel: RaftChannelKind) -> usize {
+fn receive_budget_bytes(channel: RaftChannelKind) -> usize {
     match channel {
-        RaftChannelKind::Words => CONTROL_RECEIVE_BYTES,
+        RaftChannelKind::Control => CONTROL_RECEIVE_BYTES,
         RaftChannelKind::Entries => ENTRY_RECEIVE_BYTES,
     }
 }
 
-/// Limits the number of warnings.
+/// Limits warnings to one per [`WARN_INTERVAL`]. It holds the time of the last warning, and the
+/// number of warnings suppressed since then.
 #[derive(Default)]
 struct WarningThrottle(Mutex<Option<(Instant, u64)>>);
 
 impl WarningThrottle {
-    /// When the next warning is due: the number of warnings that were left out since the last one.
+    /// If a warning may be logged now, returns the number of warnings that were suppressed since
+    /// the last one. Otherwise counts this warning as suppressed.
     fn due(&self) -> Option<u64> {
-        let mut last = self.0.lock();
+        let mut state = self.0.lock();
         let now = Instant::now();
-        match &mut *last {
-            Some((at, kept_back)) if now < *at + WARN_INTERVAL => {
-                *kept_back += 1;
-                None
-            }
-            last => Some(last.replace((now, 0)).map_or(0, |(_, kept_back)| kept_back)),
+        if let Some((logged_at, suppressed_count)) = &mut *state
+            && now < *logged_at + WARN_INTERVAL
+        {
+            *suppressed_count += 1;
+            return None;
         }
+
+        let suppressed_count = state.as_ref().map_or(0, |(_, count)| *count);
+        *state = Some((now, 0));
+        Some(suppressed_count)
     }
 }
 
-/// What every accepted connection needs.
+/// The state that the tasks of all accepted connections share.
 struct RaftConnectionAcceptor {
     identity: RaftHandshakeMemberInfo,
     handler: Arc<dyn RaftTransportEventHandler>,
@@ -538,52 +608,68 @@ struct RaftConnectionAcceptor {
 }
 
 impl RaftConnectionAcceptor {
-    fn complain(&self, peer: Option<SocketAddr>, why: &dyn std::error::Error) {
-        if let Some(kept_back) = self.warning_throttle.due() {
+    /// Logs why an incoming connection was closed. The warnings are throttled.
+    fn log_rejection(&self, peer: Option<SocketAddr>, reason: &dyn std::error::Error) {
+        if let Some(suppressed_count) = self.warning_throttle.due() {
             let peer = peer.map(|p| p.to_string());
             tracing::warn!(
                 peer,
-                suppressed = kept_back,
-                "closed a connection to the port of the dledger group: {why}"
+                suppressed = suppressed_count,
+                "closed a connection to the port of the dledger group: {reason}"
             );
         }
     }
 }
 
+/// Accepts connections, and starts a task for each.
 async fn accept(listener: TcpListener, acceptor: Arc<RaftConnectionAcceptor>) {
     loop {
         let (stream, peer) = match listener.accept().await {
             Ok((stream, peer)) => (stream, canonical(peer)),
             Err(error) => {
-                acceptor.complain(None, &error);
+                acceptor.log_rejection(None, &error);
                 tokio::time::sleep(RETRY_AFTER).await;
                 continue;
             }
         };
-        let caller = acceptor.inbound.lock().came();
+
+        let connection = acceptor.inbound.lock().register_connection();
         let handler = Arc::clone(&acceptor.handler);
-        let acceptor = Arc::clone(&acceptor);
-        let task = runtime::task::spawn(async move {
-            let ended = tokio::select! {
-                () = caller.stop.cancelled() => Ok(()),
-                ended = listen(stream, &acceptor, caller.accept_sequence) => ended,
-            };
-            let lost = acceptor.inbound.lock().remove(caller.accept_sequence);
-            match ended {
-                Ok(()) => {}
-                Err(RaftPeerDisconnectReason::Broken(error)) => {
-                    tracing::debug!(%peer, %error, "a member's connection ended")
-                }
-                Err(why) => acceptor.complain(Some(peer), &why),
-            }
-            if let Some(id) = lost {
-                acceptor.handler.on_peer_lost(id);
-            }
-        });
+        let task = runtime::task::spawn(run_connection(
+            stream,
+            peer,
+            connection,
+            Arc::clone(&acceptor),
+        ));
         runtime::task::spawn(report_panic(task, handler));
 
         // A replaced connection must close before the next one takes a descriptor.
         tokio::task::yield_now().await;
+    }
+}
+
+/// Serves an accepted connection until it ends or is replaced, and then reports its end.
+async fn run_connection(
+    stream: TcpStream,
+    peer: SocketAddr,
+    connection: InboundRaftConnection,
+    acceptor: Arc<RaftConnectionAcceptor>,
+) {
+    let result = tokio::select! {
+        () = connection.stop.cancelled() => Ok(()),
+        result = serve_connection(stream, &acceptor, connection.accept_sequence) => result,
+    };
+
+    let lost_peer_id = acceptor.inbound.lock().remove(connection.accept_sequence);
+    match result {
+        Ok(()) => {}
+        Err(RaftPeerDisconnectReason::Broken(error)) => {
+            tracing::debug!(%peer, %error, "a member's connection ended")
+        }
+        Err(reason) => acceptor.log_rejection(Some(peer), &reason),
+    }
+    if let Some(id) = lost_peer_id {
+        acceptor.handler.on_peer_lost(id);
     }
 }
 
@@ -604,33 +690,38 @@ enum RaftPeerDisconnectReason {
     InvalidMessage(u64),
 }
 
-async fn greeting(
+async fn read_greeting(
     stream: &mut BufReader<MaybeTlsStream>,
 ) -> Result<(RaftHandshakeMemberInfo, RaftChannelKind), RaftPeerDisconnectReason> {
     let mut head = [0; handshake::HEAD];
     stream.read_exact(&mut head).await?;
     let length = handshake::length(head)?;
-    let mut facts = vec![0; length];
-    stream.read_exact(&mut facts).await?;
-    Ok(handshake::decode(&facts).ok_or(RaftPeerHandshakeError::Incomplete)?)
+    let mut fields = vec![0; length];
+    stream.read_exact(&mut fields).await?;
+    Ok(handshake::decode(&fields).ok_or(RaftPeerHandshakeError::Incomplete)?)
 }
 
-async fn listen(
+/// Reads and checks the greeting of an accepted connection, and then receives its messages.
+async fn serve_connection(
     stream: TcpStream,
     acceptor: &RaftConnectionAcceptor,
-    number: u64,
+    accept_sequence: u64,
 ) -> Result<(), RaftPeerDisconnectReason> {
     set_socket_options(&stream);
-    let greeted = async {
-        let stream = acceptor.tls.accept_peer_or_log(stream).await;
-        let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
-        let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
-        let greeting = greeting(&mut stream).await?;
+    let receive_greeting = async {
+        let tls_stream = acceptor
+            .tls
+            .accept_peer_or_log(stream)
+            .await
+            .map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
+        let mut stream = BufReader::with_capacity(READ_BUFFER, tls_stream);
+        let greeting = read_greeting(&mut stream).await?;
         Ok::<_, RaftPeerDisconnectReason>((stream, greeting))
     };
-    let (mut stream, (caller, channel)) = timeout(HANDSHAKE_TIMEOUT, greeted)
+    let (mut stream, (caller, channel)) = timeout(HANDSHAKE_TIMEOUT, receive_greeting)
         .await
         .map_err(|_| RaftPeerHandshakeError::Timeout)??;
+
     if caller.dledger_group != acceptor.identity.dledger_group {
         return Err(RaftPeerHandshakeError::WrongGroup(caller.dledger_group).into());
     }
@@ -642,68 +733,77 @@ async fn listen(
         .handler
         .on_handshake(&caller)
         .map_err(RaftPeerHandshakeError::SegmentSize)?;
-    let room = acceptor
+
+    let budget = acceptor
         .inbound
         .lock()
-        .complete_handshake(number, caller.id, channel);
-    match room {
-        Some(room) => messages(&mut stream, caller.id, channel, &room, &*acceptor.handler).await,
+        .complete_handshake(accept_sequence, caller.id, channel);
+    match budget {
+        Some(budget) => {
+            receive_messages(&mut stream, caller.id, channel, &budget, &*acceptor.handler).await
+        }
         None => Ok(()),
     }
 }
 
-async fn within<T>(read: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_read_timeout<T>(read: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(READ_TIMEOUT, read)
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
 /// Reads this many bytes, with progress at least every [`READ_TIMEOUT`].
-async fn bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Vec<u8>> {
+async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length);
     while bytes.len() < length {
         let mut rest = (&mut *stream).take((length - bytes.len()) as u64);
-        if within(rest.read_buf(&mut bytes)).await? == 0 {
+        if with_read_timeout(rest.read_buf(&mut bytes)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
     Ok(bytes)
 }
 
-async fn messages(
+/// Reads the messages of the member `id` and passes them to `handler`, until the connection breaks
+/// or a message is invalid.
+async fn receive_messages(
     stream: &mut BufReader<MaybeTlsStream>,
     id: u64,
     channel: RaftChannelKind,
-    room: &RaftPeerReceiveBudget,
-    receiver: &dyn RaftTransportEventHandler,
+    budget: &RaftPeerReceiveBudget,
+    handler: &dyn RaftTransportEventHandler,
 ) -> Result<(), RaftPeerDisconnectReason> {
-    let invalid = || RaftPeerDisconnectReason::InvalidMessage(id);
-    let most = match channel {
-        RaftChannelKind::Words => 0,
+    let invalid_message = || RaftPeerDisconnectReason::InvalidMessage(id);
+    let max_frames_len = match channel {
+        RaftChannelKind::Control => 0,
         RaftChannelKind::Entries => MAX_FRAMES,
     };
+
     loop {
-        // A member may send nothing for a long time.
-        let length = stream.read_u32().await? as usize;
-        let frames = within(stream.read_u32()).await?;
-        if length > MAX_ENCODED || u64::from(frames) > most {
-            return Err(invalid());
+        // The first read has no timeout, because a member may send nothing for a long time.
+        let message_len = stream.read_u32().await? as usize;
+        let frames_len = with_read_timeout(stream.read_u32()).await?;
+        if message_len > MAX_ENCODED || u64::from(frames_len) > max_frames_len {
+            return Err(invalid_message());
         }
-        // A decoded message is less than twice as long.
-        let weight = (MESSAGE_OVERHEAD_BYTES + 2 * length + frames as usize).min(room_of(channel));
-        let room = Arc::clone(room)
-            .acquire_many_owned(weight as u32)
+
+        // A decoded message is less than twice as long as its encoding.
+        let memory_bytes = MESSAGE_OVERHEAD_BYTES + 2 * message_len + frames_len as usize;
+        let charged_bytes = memory_bytes.min(receive_budget_bytes(channel));
+        let permit = Arc::clone(budget)
+            .acquire_many_owned(charged_bytes as u32)
             .await
             .map_err(io::Error::other)?;
-        let message = RaftPeerMessage::decode(&bytes(stream, length).await?)
-            .filter(|m| m.from == id && m.frames_len() == u64::from(frames))
+
+        let message = RaftPeerMessage::decode(&read_bytes(stream, message_len).await?)
+            .filter(|m| m.from == id && m.frames_len() == u64::from(frames_len))
             .filter(|m| RaftChannelKind::of(m.kind) == channel)
-            .ok_or_else(invalid)?;
-        let frames = bytes(stream, frames as usize).await?;
-        receiver.on_message(InboundRaftMessage {
+            .ok_or_else(invalid_message)?;
+        let entry_bytes = read_bytes(stream, frames_len as usize).await?;
+        handler.on_message(InboundRaftMessage {
             message,
-            entry_bytes: frames,
-            _budget_permit: room,
+            entry_bytes,
+            _budget_permit: permit,
         });
     }
 }
@@ -732,7 +832,8 @@ mod tests {
     /// The greeting of the member with this id makes the receiver panic.
     const UNBEARABLE: u64 = 1313;
 
-    /// Reports what it receives; entries of one member are never released.
+    /// A handler that reports what it receives. It can be told never to release the entries of one
+    /// member.
     struct RecordingHandler {
         events: mpsc::Sender<RecordedEvent>,
         never_done_with: Option<u64>,
@@ -849,7 +950,7 @@ mod tests {
     #[test]
     fn a_panic_is_told() {
         let one = member(1, None, None).knows(&[UNBEARABLE]);
-        greet(&mut open(&one), UNBEARABLE, RaftChannelKind::Words);
+        greet(&mut open(&one), UNBEARABLE, RaftChannelKind::Control);
         one.hears(&RecordedEvent::Failed);
     }
 
@@ -927,9 +1028,9 @@ mod tests {
             (
                 events,
                 two.transport.peers.lock()[&1].outboxes[1]
-                    .messages_and_total_bytes
+                    .queue
                     .lock()
-                    .1,
+                    .total_bytes,
             )
         };
 
@@ -985,7 +1086,7 @@ mod tests {
         let one = member(1, None, None).knows(&[2]);
         let mut older = open(&one);
         let mut newer = open(&one);
-        greet(&mut older, 2, RaftChannelKind::Words);
+        greet(&mut older, 2, RaftChannelKind::Control);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
 
         say(&mut older, &word(2, 1));
@@ -994,7 +1095,7 @@ mod tests {
             RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
 
-        greet(&mut newer, 2, RaftChannelKind::Words);
+        greet(&mut newer, 2, RaftChannelKind::Control);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
         ends(&mut older);
         say(&mut newer, &word(2, 1));
@@ -1003,7 +1104,7 @@ mod tests {
             RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
 
-        // The other purpose has another connection.
+        // The other channel has a connection of its own.
         let mut beside = open(&one);
         greet(&mut beside, 2, RaftChannelKind::Entries);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
@@ -1022,9 +1123,9 @@ mod tests {
         let one = member(1, None, None).knows(&[2]);
         let mut older = open(&one);
         let mut newer = open(&one);
-        greet(&mut newer, 2, RaftChannelKind::Words);
+        greet(&mut newer, 2, RaftChannelKind::Control);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
-        greet(&mut older, 2, RaftChannelKind::Words);
+        greet(&mut older, 2, RaftChannelKind::Control);
         ends(&mut older);
         say(&mut newer, &word(2, 1));
         one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat));
@@ -1037,7 +1138,7 @@ mod tests {
         let mut held = Vec::new();
         for _ in 0..4 * MAX_PENDING_HANDSHAKES {
             let mut stream = open(&one);
-            greet(&mut stream, 2, RaftChannelKind::Words);
+            greet(&mut stream, 2, RaftChannelKind::Control);
             say(&mut stream, &word(2, 1));
             one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat));
             // This machine lost its power, so its connection is not closed.
@@ -1065,14 +1166,14 @@ mod tests {
 
         // Every byte arrives in time, but the greeting as a whole does not.
         let mut slow = silent.pop().unwrap();
-        let bytes = handshake::encode(&identity(2), RaftChannelKind::Words);
+        let bytes = handshake::encode(&identity(2), RaftChannelKind::Control);
         slow.write_all(&bytes[..1]).unwrap();
         let http = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".to_vec();
         let garbage = vec![0xff; 1000];
         let mut other_group = identity(2);
         other_group.dledger_group = "another".into();
-        let other_group = handshake::encode(&other_group, RaftChannelKind::Words);
-        let itself = handshake::encode(&identity(1), RaftChannelKind::Words);
+        let other_group = handshake::encode(&other_group, RaftChannelKind::Control);
+        let itself = handshake::encode(&identity(1), RaftChannelKind::Control);
         let mut other_version = bytes.clone();
         other_version[4] += 1;
 
@@ -1110,16 +1211,16 @@ mod tests {
     fn who_is_refused_is_not_listened_to_and_strangers_are_few() {
         let one = member(1, None, Some(3)).knows(&[2, 3]);
         let mut refused = open(&one);
-        greet(&mut refused, 3, RaftChannelKind::Words);
+        greet(&mut refused, 3, RaftChannelKind::Control);
         ends(&mut refused);
         let mut known = open(&one);
-        greet(&mut known, 2, RaftChannelKind::Words);
+        greet(&mut known, 2, RaftChannelKind::Control);
         one.hears(&RecordedEvent::Greeted(2));
         let mut strangers = Vec::new();
 
         for id in 10..10 + 2 * MAX_UNKNOWN_PEERS as u64 {
             let mut stream = open(&one);
-            greet(&mut stream, id, RaftChannelKind::Words);
+            greet(&mut stream, id, RaftChannelKind::Control);
             say(&mut stream, &word(id, 1));
             one.hears(&RecordedEvent::Message(id, RaftPeerMessageType::Heartbeat));
             strangers.push(stream);

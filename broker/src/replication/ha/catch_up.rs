@@ -1,7 +1,9 @@
-//! A master that starts asks its slaves what they have before it serves. It copies back the end of
-//! the log that it lost in a power cut, and the progress of consumers and of waiting messages on a
-//! slave meanwhile. Until then it is not master and not registered. A master that was frozen for so
-//! long that a slave may have acted for it does the same.
+//! Lets a master catch up with its slaves before it serves.
+//!
+//! A master that starts copies back the end of the log that it lost in a power cut, and the
+//! progress that consumers and delayed messages have made on a slave meanwhile. Until then it is
+//! neither master nor registered. A master does the same after it was frozen for so long that a
+//! slave may have acted for it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -32,20 +34,20 @@ use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, sl
 
 /// Content of the file `unsettled` if the volume was empty.
 const VOLUME_LOST: &[u8] = b"volume lost";
-/// A busy machine may stop a process for shorter times than this.
+/// The shortest lease of a master. A busy machine may pause a process for less time than this.
 const MIN_LEASE: Duration = Duration::from_secs(3);
-/// Pause between two rounds of requests.
+/// The pause between two polls of the slaves.
 const PAUSE: Duration = Duration::from_millis(300);
-/// Limit of the wait for slaves if the master has lost nothing, or is not a synchronous one.
+/// How long a master waits for its slaves if it has lost nothing, or is not a synchronous master.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two checks whether a slave has connected.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
 /// Limit for the request to a name server for the members of the group.
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a master asks its slaves at all. It does so even after an orderly stop: it has all
-/// messages that it acknowledged, but not the offsets that consumers committed to its slaves since
-/// then. And somebody may have restored an older copy of the volume.
+/// Whether a master must poll its slaves before it serves. It does so even after a clean shutdown:
+/// it then has all messages that it acknowledged, but not the offsets that consumers have committed
+/// to its slaves since. Somebody may also have restored an older copy of the volume.
 pub(super) fn is_needed(config: &BrokerConfig, role: &ReplicaRoleAndMasterInfo) -> bool {
     role.role == ReplicaRole::Master
         && !config.enable_dleger_commit_log
@@ -59,14 +61,15 @@ pub(super) fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool
         || marker_path(config).try_exists().unwrap_or(true)
 }
 
-/// A file in the store's directory that exists from the first suspicion of lost messages until the
-/// master serves. If the broker is stopped in between, its log looks complete at the next start.
+/// The path of the marker file, which exists from the first suspicion of lost messages until the
+/// master serves. Without it, the log would look complete at the next start if the broker were
+/// stopped in between.
 fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("unsettled")
 }
 
-/// Whether the volume was empty when the file was written. Then the metadata was lost, too, even if
-/// a part of the log was copied back since.
+/// Whether the volume was empty at this start or when the marker file was written. In that case the
+/// metadata was lost too, even if a part of the log has been copied back since.
 fn is_volume_lost(config: &BrokerConfig, was_empty: bool) -> io::Result<bool> {
     if was_empty {
         return Ok(true);
@@ -77,14 +80,16 @@ fn is_volume_lost(config: &BrokerConfig, was_empty: bool) -> io::Result<bool> {
     }
 }
 
-/// Writes the file if messages may be missing. This comes before anything that could hide the loss.
+/// Writes the marker file if messages may be missing. Call it before anything that could hide the
+/// loss.
 pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
     if !may_have_lost(config, store) {
         return;
     }
+
     let path = marker_path(config);
-    let noted = || -> io::Result<()> {
-        // What an earlier start has noted stays.
+    let write_file = || -> io::Result<()> {
+        // Keep the content that an earlier start has written.
         let mut file = File::options()
             .write(true)
             .create(true)
@@ -97,47 +102,94 @@ pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
         path.parent()
             .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     };
-    if let Err(error) = noted() {
+
+    if let Err(error) = write_file() {
         tracing::warn!(path = %path.display(), %error, "a restart will not know that the end of the log may be missing");
     }
 }
 
-/// Result of one round of requests.
+/// The result of one poll of the name servers and the slaves.
 #[derive(Debug, Default)]
-struct MasterCatchUpSlavePollResults {
+struct SlavePoll {
     name_server_answered: bool,
     registered_slaves: usize,
     responding_slaves: usize,
-    /// Main addresses of the slaves that are our own brokers.
+    /// The main addresses of the slaves that are RocketCluster brokers.
     rocketcluster_slaves: Vec<String>,
-    /// Main addresses of the stock slaves.
+    /// The main addresses of the slaves that are Apache RocketMQ brokers.
     apache_slaves: Vec<String>,
-    /// Those of our own slaves whose logs may have records that this one has replaced by others.
-    /// Their progress would skip these.
+    /// The RocketCluster slaves whose logs may contain records that this broker's log has replaced
+    /// by others. Their progress is not copied, because it would skip the new records.
     diverged_slaves: Vec<String>,
-    /// Our own slave with the longest log: its main address and its response.
+    /// The main address and the response of the RocketCluster slave with the longest matching log.
     longest_log_slave: Option<(String, PeerBrokerReplicationInfo)>,
     has_log_comparison_error: bool,
     last_error: Option<ReplicationError>,
 }
 
-/// Whether the master may serve after this round. `lost`: acknowledged messages may be missing;
-/// `may_be_new`: the store is empty, and no slave is expected.
-fn may_serve(
-    round: &MasterCatchUpSlavePollResults,
-    lost: bool,
-    may_be_new: bool,
-    sync: bool,
-) -> bool {
-    if round.responding_slaves > 0 {
+impl SlavePoll {
+    /// Describes which responses this poll lacks, for the log and the readiness message.
+    fn summary(&self) -> String {
+        let mut summary = match (self.name_server_answered, self.registered_slaves) {
+            (false, _) => "no name server answered which slaves there are".to_owned(),
+            (true, 0) => "no slave is registered".to_owned(),
+            (true, count) => format!("{} of {count} slaves answer", self.responding_slaves),
+        };
+        if let Some(error) = &self.last_error {
+            summary += &format!(" ({error})");
+        }
+        summary
+    }
+
+    /// Records how the log of the slave at `address` compares with this broker's log.
+    fn record_comparison(&mut self, address: String, comparison: SlaveLogComparisonResult) {
+        match comparison {
+            // An Apache slave cannot return messages. It is enough that it responds.
+            SlaveLogComparisonResult::Stock => {
+                self.responding_slaves += 1;
+                self.apache_slaves.push(address);
+            }
+            SlaveLogComparisonResult::Diverged => {
+                self.responding_slaves += 1;
+                self.rocketcluster_slaves.push(address.clone());
+                self.diverged_slaves.push(address);
+            }
+            SlaveLogComparisonResult::Matching(info) => {
+                self.responding_slaves += 1;
+                self.rocketcluster_slaves.push(address.clone());
+                let is_longest = self
+                    .longest_log_slave
+                    .as_ref()
+                    .is_none_or(|(_, other)| info.confirm_offset > other.confirm_offset);
+                if is_longest {
+                    self.longest_log_slave = Some((address, *info));
+                }
+            }
+            SlaveLogComparisonResult::Unknown(error) => {
+                tracing::warn!(address, %error, "cannot compare the log with that of a slave");
+                self.rocketcluster_slaves.push(address.clone());
+                self.diverged_slaves.push(address);
+                self.has_log_comparison_error = true;
+                self.last_error = Some(error);
+            }
+        }
+    }
+}
+
+/// Whether the responses of this poll allow the master to serve.
+///
+/// `may_lack_messages` says whether acknowledged messages may be missing. `may_be_new` says whether
+/// the store is empty and no slave is expected.
+fn may_serve(poll: &SlavePoll, may_lack_messages: bool, may_be_new: bool, is_sync: bool) -> bool {
+    if poll.responding_slaves > 0 {
         return true;
     }
-    match (round.name_server_answered, round.registered_slaves) {
+    match (poll.name_server_answered, poll.registered_slaves) {
         // No slave is registered: either the group is new, or its slaves lost power, too, and are
         // not up yet.
-        (true, 0) => may_be_new || !(sync && lost),
+        (true, 0) => may_be_new || !(is_sync && may_lack_messages),
         // A slave that does not answer may have messages that are missing here.
-        (true, _) => !lost,
+        (true, _) => !may_lack_messages,
         (false, _) => false,
     }
 }
@@ -150,10 +202,16 @@ pub(super) async fn run(node: &HaContext) {
     if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
         return;
     }
+
     let is_sync = config.broker_role == BrokerRole::SyncMaster;
     become_master(node, is_sync, may_have_lost(config, &broker.store)).await;
+
+    // The lease expires only if this process was frozen.
     loop {
-        while broker.state_log.renew_lease(lease(&broker.node.config())) {
+        while broker
+            .state_log
+            .renew_lease(lease_duration(&broker.node.config()))
+        {
             sleep(TICK).await;
         }
         tracing::warn!("this master was frozen: asking its slaves what they have done meanwhile");
@@ -163,111 +221,215 @@ pub(super) async fn run(node: &HaContext) {
     }
 }
 
-/// How long a master may be frozen before a slave may act for it; `None` if none does.
-fn lease(config: &BrokerConfig) -> Option<Duration> {
+/// How long a master may be frozen before a slave may act for it, or `None` if slaves never act for
+/// their master.
+fn lease_duration(config: &BrokerConfig) -> Option<Duration> {
     let timeout = u64::try_from(config.broker_not_active_timeout_millis).unwrap_or(0);
     (config.enable_slave_acting_master && config.enable_remote_escape)
         .then(|| Duration::from_millis(timeout).max(MIN_LEASE))
 }
 
-/// Asks the slaves until this broker may serve, then makes it master. `lost`: acknowledged messages
-/// may be missing.
-pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
+/// Catches up with the slaves, and then makes this broker master.
+///
+/// `is_sync` says whether it is a synchronous master, and `may_lack_messages` whether acknowledged
+/// messages may be missing from its log.
+pub(super) async fn become_master(node: &HaContext, is_sync: bool, may_lack_messages: bool) {
     let broker = &node.broker;
-    let config = &broker.node.settings.raw_config;
-    let empty = is_empty(&broker.store);
-    // Whether the metadata of a slave was copied back.
-    let mut tables = false;
-    let patience = if is_sync && lost {
-        Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
-    } else {
-        SHORT_TIMEOUT
-    };
-    let mut begun = Instant::now();
-    let mut has_logged = false;
-    let MasterCatchUpSlavePollResults {
+    let SlavePoll {
         rocketcluster_slaves,
         apache_slaves,
         diverged_slaves,
         ..
-    } = loop {
-        let round = poll_slaves(node).await;
-        let mut problem = match (round.name_server_answered, round.registered_slaves) {
-            (false, _) => "no name server answered which slaves there are".to_owned(),
-            (true, 0) => "no slave is registered".to_owned(),
-            (true, n) => format!("{} of {n} slaves answer", round.responding_slaves),
+    } = CatchUp::new(node, is_sync, may_lack_messages).run().await;
+
+    // Slaves must stop acting for this master before their progress is copied.
+    join_all(
+        rocketcluster_slaves
+            .iter()
+            .map(|slave| peer::end_acting(&node.client, broker, slave)),
+    )
+    .await;
+    let mut progress_sources = [rocketcluster_slaves.as_slice(), &apache_slaves].concat();
+    progress_sources.retain(|slave| !diverged_slaves.contains(slave));
+    metadata_sync::recover_offsets(broker, &node.client, &progress_sources).await;
+
+    if is_sync && !rocketcluster_slaves.is_empty() {
+        wait_for_replica(node, &rocketcluster_slaves).await;
+    }
+    start_serving(broker, may_lack_messages);
+}
+
+/// The first phase of [`become_master`], which polls the slaves and copies back the log and the
+/// metadata that this broker lacks.
+struct CatchUp<'a> {
+    node: &'a HaContext,
+    /// Whether this broker is a synchronous master.
+    is_sync: bool,
+    /// Whether acknowledged messages may be missing from this broker's log.
+    may_lack_messages: bool,
+    /// Whether the log was empty when the catch-up began.
+    was_empty: bool,
+    /// How long to wait for the slaves, counted from `waiting_since`.
+    timeout: Duration,
+    waiting_since: Instant,
+    has_recovered_metadata: bool,
+    has_logged_timeout: bool,
+}
+
+impl<'a> CatchUp<'a> {
+    fn new(node: &'a HaContext, is_sync: bool, may_lack_messages: bool) -> Self {
+        let config = &node.broker.node.settings.raw_config;
+        let timeout = if is_sync && may_lack_messages {
+            Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
+        } else {
+            SHORT_TIMEOUT
         };
-        if let Some(error) = &round.last_error {
-            problem += &format!(" ({error})");
+
+        Self {
+            node,
+            is_sync,
+            may_lack_messages,
+            was_empty: is_empty(&node.broker.store),
+            timeout,
+            waiting_since: Instant::now(),
+            has_recovered_metadata: false,
+            has_logged_timeout: false,
         }
-        let total_replicas = broker.node.config().total_replicas.unsigned_abs() as usize;
-        let may_be_new = empty && total_replicas == 1;
-        let mut settled = may_serve(&round, lost, may_be_new, is_sync);
-        // A slave that does not answer yet may have more messages than the others.
-        let expected = round.registered_slaves.max(total_replicas - 1);
-        let lacks_answers = is_sync && lost && round.responding_slaves < expected;
-        if (lacks_answers || round.has_log_comparison_error) && begun.elapsed() < patience {
-            settled = false;
-        }
-        if let Some((address, info)) = &round.longest_log_slave
-            && info.confirm_offset > broker.store.written_offset()
-        {
-            let had = broker.store.written_offset();
-            match recover_log_tail(node, address, info).await {
-                // Another slave may have even more.
-                Ok(bytes) if bytes > 0 => continue,
-                Ok(_) => {}
-                Err(reason) => {
-                    settled = false;
-                    // A part was copied. If the master served now, the slave would cut off the rest
-                    // of its log.
-                    if broker.store.written_offset() > had {
-                        begun = Instant::now();
-                    }
-                    problem = format!("{address} is ahead, but: {reason}");
-                }
-            }
-        }
-        // Without the metadata the master must not serve, because its slaves would copy its empty
-        // state.
-        if settled
-            && lost
-            && !tables
-            && let Some((address, info)) = &round.longest_log_slave
-        {
-            match is_volume_lost(config, empty) {
-                Ok(volume_lost) => {
-                    let client = &node.client;
-                    let slave = (address.as_str(), info);
-                    match metadata_sync::recover_metadata(broker, client, slave, volume_lost).await
-                    {
-                        Ok(()) => tables = true,
-                        Err(reason) => {
-                            problem = format!("the tables of {address} cannot be copied: {reason}")
-                        }
+    }
+
+    /// Polls the slaves until this broker may serve, and returns the last poll.
+    async fn run(mut self) -> SlavePoll {
+        let node = self.node;
+        let config = &node.broker.node.settings.raw_config;
+        loop {
+            let poll = poll_slaves(node).await;
+            let mut problem = poll.summary();
+            let mut is_caught_up = self.has_enough_responses(&poll);
+
+            if let Some((address, info)) = &poll.longest_log_slave {
+                match self.recover_log(address, info).await {
+                    Ok(0) => {}
+                    // Another slave may have even more.
+                    Ok(_) => continue,
+                    Err(error) => {
+                        is_caught_up = false;
+                        problem = format!("{address} is ahead, but: {error}");
                     }
                 }
-                Err(error) => problem = format!("the file `unsettled` cannot be read: {error}"),
+                if is_caught_up && let Err(reason) = self.recover_metadata(address, info).await {
+                    is_caught_up = false;
+                    problem = reason;
+                }
             }
-            settled = tables;
+
+            let is_log_missing = self.is_log_missing(&poll);
+            if is_caught_up && !is_log_missing {
+                return poll;
+            }
+
+            // After the timeout, the master goes on waiting only if serving could lose messages.
+            let has_timed_out = self.has_timed_out();
+            let risks_data_loss = is_log_missing || self.may_lack_sync_messages();
+            if has_timed_out && (!risks_data_loss || config.master_catch_up_go_on) {
+                tracing::warn!(problem, "serving as master without an answer from a slave");
+                return poll;
+            }
+
+            self.report_waiting(&problem, has_timed_out, is_log_missing);
+            sleep(PAUSE).await;
+        }
+    }
+
+    fn has_timed_out(&self) -> bool {
+        self.waiting_since.elapsed() >= self.timeout
+    }
+
+    /// Whether messages that this broker acknowledged as a synchronous master may now be on its
+    /// slaves only.
+    fn may_lack_sync_messages(&self) -> bool {
+        self.is_sync && self.may_lack_messages
+    }
+
+    /// Whether enough slaves have responded to this poll for the master to serve.
+    fn has_enough_responses(&self, poll: &SlavePoll) -> bool {
+        let total_replicas = self.node.broker.node.config().total_replicas.unsigned_abs() as usize;
+
+        // A slave that has not responded yet may have more messages than the others.
+        let expected_slaves = poll.registered_slaves.max(total_replicas - 1);
+        let lacks_responses =
+            self.may_lack_sync_messages() && poll.responding_slaves < expected_slaves;
+        if (lacks_responses || poll.has_log_comparison_error) && !self.has_timed_out() {
+            return false;
         }
 
-        // This broker was allowed to start without its log only because it could copy one.
-        let has_whole_copy = round.longest_log_slave.as_ref().is_some_and(|(_, slave)| {
+        let may_be_new = self.was_empty && total_replicas == 1;
+        may_serve(poll, self.may_lack_messages, may_be_new, self.is_sync)
+    }
+
+    /// Copies the end of the log back from a slave, if that slave is ahead. Returns the number of
+    /// copied bytes.
+    async fn recover_log(
+        &mut self,
+        address: &str,
+        info: &PeerBrokerReplicationInfo,
+    ) -> Result<u64, ReplicationError> {
+        let node = self.node;
+        let previous_end = node.broker.store.written_offset();
+        if info.confirm_offset <= previous_end {
+            return Ok(0);
+        }
+
+        let result = recover_log_tail(node, address, info).await;
+
+        // A partial copy restarts the timeout. If the master served now, the slave would truncate
+        // the rest of its log.
+        if result.is_err() && node.broker.store.written_offset() > previous_end {
+            self.waiting_since = Instant::now();
+        }
+        result
+    }
+
+    /// Copies the metadata back from a slave, unless nothing was lost or it has been copied
+    /// already. The error describes the problem.
+    ///
+    /// The master must not serve without its metadata, because its slaves would copy its empty
+    /// state.
+    async fn recover_metadata(
+        &mut self,
+        address: &str,
+        info: &PeerBrokerReplicationInfo,
+    ) -> Result<(), String> {
+        if !self.may_lack_messages || self.has_recovered_metadata {
+            return Ok(());
+        }
+
+        let node = self.node;
+        let broker = &node.broker;
+        let was_volume_lost = is_volume_lost(&broker.node.settings.raw_config, self.was_empty)
+            .map_err(|error| format!("the file `unsettled` cannot be read: {error}"))?;
+        metadata_sync::recover_metadata(broker, &node.client, (address, info), was_volume_lost)
+            .await
+            .map_err(|error| format!("the tables of {address} cannot be copied: {error}"))?;
+
+        self.has_recovered_metadata = true;
+        Ok(())
+    }
+
+    /// Whether this broker was allowed to start without its log only because it could copy one, and
+    /// does not have the whole log of a slave yet.
+    fn is_log_missing(&self, poll: &SlavePoll) -> bool {
+        let broker = &self.node.broker;
+        let has_whole_copy = poll.longest_log_slave.as_ref().is_some_and(|(_, slave)| {
             !is_empty(&broker.store) && broker.store.written_offset() >= slave.confirm_offset
         });
-        let is_log_missing = missing_log::is_copy_required(config) && !has_whole_copy;
-        settled &= !is_log_missing;
-        let must_wait = is_log_missing || is_sync && lost;
-        let patient = begun.elapsed() < patience;
-        if settled || (!patient && (!must_wait || config.master_catch_up_go_on)) {
-            if !settled {
-                tracing::warn!(problem, "serving as master without an answer from a slave");
-            }
-            break round;
-        }
+        missing_log::is_copy_required(&broker.node.settings.raw_config) && !has_whole_copy
+    }
+
+    /// Publishes why the master is not ready. After the timeout, the reason includes the remedy,
+    /// and is logged once.
+    fn report_waiting(&mut self, problem: &str, has_timed_out: bool, is_log_missing: bool) {
         let mut reason = format!("waiting for a slave before serving as master: {problem}");
-        if !patient {
+        if has_timed_out {
             reason += if is_log_missing {
                 "; the commit log of this master was missing: it does not register until it has the whole log of a slave, \
                 or until you set masterCatchUpGoOn=true to serve the log that it has now"
@@ -275,58 +437,59 @@ pub(super) async fn become_master(node: &HaContext, is_sync: bool, lost: bool) {
                 "; the last messages that this synchronous master acknowledged may be on its slaves only: \
                 it does not register until a slave answers, or until you set masterCatchUpGoOn=true"
             };
-            if !std::mem::replace(&mut has_logged, true) {
+            if !self.has_logged_timeout {
+                self.has_logged_timeout = true;
                 tracing::error!("{reason}");
             }
         }
-        broker.node.set_catch_up_reason(Some(reason));
-        sleep(PAUSE).await;
-    };
-    join_all(
-        rocketcluster_slaves
-            .iter()
-            .map(|slave| peer::end_acting(&node.client, broker, slave)),
-    )
-    .await;
-    let mut slaves = [rocketcluster_slaves.as_slice(), &apache_slaves].concat();
-    slaves.retain(|slave| !diverged_slaves.contains(slave));
-    metadata_sync::recover_offsets(broker, &node.client, &slaves).await;
-    if is_sync && !rocketcluster_slaves.is_empty() {
-        // These slaves are up and know this address. When one of them follows, no send is answered
-        // SLAVE_NOT_AVAILABLE.
-        broker.node.allow_slaves(true);
-        let following = "waiting for a slave to connect";
-        broker.node.set_catch_up_reason(Some(following.to_owned()));
-        for slave in &rocketcluster_slaves {
-            peer::request_follow(&node.client, broker, slave).await;
-        }
-        let max_gap = InSyncReplicaPolicy::new(&broker.node.config()).max_gap_bytes;
-        let begun = Instant::now();
-        while begun.elapsed() < SHORT_TIMEOUT
-            && !broker
-                .replicas
-                .available(broker.store.written_offset(), max_gap)
-        {
-            sleep(FOLLOW_PAUSE).await;
-        }
+
+        self.node.broker.node.set_catch_up_reason(Some(reason));
     }
+}
+
+/// Asks these slaves to follow this master, and waits briefly until one of them does. They are up
+/// and know this address, so no message need be answered with SLAVE_NOT_AVAILABLE.
+async fn wait_for_replica(node: &HaContext, slaves: &[String]) {
+    let broker = &node.broker;
+    broker.node.allow_slaves(true);
+    let reason = "waiting for a slave to connect";
+    broker.node.set_catch_up_reason(Some(reason.to_owned()));
+    for slave in slaves {
+        peer::request_follow(&node.client, broker, slave).await;
+    }
+
+    let max_gap = InSyncReplicaPolicy::new(&broker.node.config()).max_gap_bytes;
+    let started_at = Instant::now();
+    while started_at.elapsed() < SHORT_TIMEOUT
+        && !broker
+            .replicas
+            .available(broker.store.written_offset(), max_gap)
+    {
+        sleep(FOLLOW_PAUSE).await;
+    }
+}
+
+/// Removes the markers of the catch-up, and gives the broker the master role.
+fn start_serving(broker: &BrokerState, may_lack_messages: bool) {
+    let config = &broker.node.settings.raw_config;
     broker.node.set_catch_up_reason(None);
-    if lost && !is_empty(&broker.store) {
+    if may_lack_messages && !is_empty(&broker.store) {
         // Consumers may have read more from the lost log than any slave had received.
         broker.store.mark_lost_tail();
     }
     let _ = fs::remove_file(marker_path(config));
     missing_log::clear_marker(config);
+
     tracing::info!(end = broker.store.written_offset(), "serving as master");
     let leadership = Leadership::of(broker);
     let prepared = leadership.prepare();
-    // Slaves give up their own progress as soon as they see this role.
+    // Log the recovered progress first: slaves give up their own as soon as they see this role.
     broker.state_log.tick();
     leadership.lead(prepared, 0);
 }
 
-/// The slaves that any name server lists: broker ids by address for clients. `None` if none
-/// answers.
+/// The broker ids, by client address, of the slaves that any name server lists. Returns `None` if
+/// no name server responds.
 pub(super) async fn registered_slaves(
     broker: &BrokerState,
     client: RemotingClient,
@@ -337,14 +500,16 @@ pub(super) async fn registered_slaves(
     Some(members)
 }
 
-/// The same for all members of the group. If name servers disagree, a member counts as a slave.
+/// The broker ids, by client address, of all members of the group that any name server lists. If
+/// name servers disagree about a member, it is treated as a slave. Returns `None` if no name server
+/// responds.
 pub(super) async fn registered_members(
     config: &BrokerConfig,
     client: RemotingClient,
 ) -> Option<BTreeMap<String, i64>> {
     let admin = AdminClient::new(client, config.namesrv_addr.clone()).with_timeout(NAMESRV_TIMEOUT);
-    let name_servers = admin.name_server_addresses().await.ok()?;
-    let name_servers = Vec::from_iter(name_servers.iter().map(ToString::to_string));
+    let addresses = admin.name_server_addresses().await.ok()?;
+    let name_servers = Vec::from_iter(addresses.iter().map(ToString::to_string));
     let mut calls = Vec::new();
     for name_server in &name_servers {
         calls.push(admin.cluster_info_of(name_server));
@@ -362,70 +527,46 @@ pub(super) async fn registered_members(
     members
 }
 
-/// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
-async fn poll_slaves(node: &HaContext) -> MasterCatchUpSlavePollResults {
-    let mut round = MasterCatchUpSlavePollResults::default();
+/// Asks the name servers for the slaves, and compares the log of each slave with this broker's log.
+async fn poll_slaves(node: &HaContext) -> SlavePoll {
+    let mut poll = SlavePoll::default();
     let Some(slaves) = registered_slaves(&node.broker, node.namesrv_client.clone()).await else {
-        return round;
+        return poll;
     };
-    (round.name_server_answered, round.registered_slaves) = (true, slaves.len());
+    poll.name_server_answered = true;
+    poll.registered_slaves = slaves.len();
+
     // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
-    let mut asked = JoinSet::new();
-    for address in slaves.into_keys() {
+    let mut comparisons = JoinSet::new();
+    for client_address in slaves.into_keys() {
         // Name servers return addresses for clients, which may be unreachable from here.
-        let for_brokers = node.broker.replicas.address_for_brokers(&address);
-        let address = for_brokers.unwrap_or(address);
+        let broker_address = node.broker.replicas.address_for_brokers(&client_address);
+        let address = broker_address.unwrap_or(client_address);
         let broker = Arc::clone(&node.broker);
         let client = node.client.clone();
-        runtime::task::spawn_in(&mut asked, async move {
-            let response = divergence::compare_with_slave(&broker, &client, &address).await;
-            (address, response)
+        runtime::task::spawn_in(&mut comparisons, async move {
+            let result = divergence::compare_with_slave(&broker, &client, &address).await;
+            (address, result)
         });
     }
-    while let Some(answered) = asked.join_next().await {
-        let Ok((address, response)) = answered else {
+
+    while let Some(joined) = comparisons.join_next().await {
+        let Ok((address, result)) = joined else {
             continue;
         };
-        match response {
-            // A stock slave cannot return messages. It is enough that it answers.
-            Ok(SlaveLogComparisonResult::Stock) => {
-                round.responding_slaves += 1;
-                round.apache_slaves.push(address);
-            }
-            Ok(SlaveLogComparisonResult::Diverged) => {
-                round.responding_slaves += 1;
-                round.rocketcluster_slaves.push(address.clone());
-                round.diverged_slaves.push(address);
-            }
-            Ok(SlaveLogComparisonResult::Matching(info)) => {
-                round.responding_slaves += 1;
-                round.rocketcluster_slaves.push(address.clone());
-                let ahead = round
-                    .longest_log_slave
-                    .as_ref()
-                    .is_none_or(|(_, other)| info.confirm_offset > other.confirm_offset);
-                if ahead {
-                    round.longest_log_slave = Some((address, *info));
-                }
-            }
-            Ok(SlaveLogComparisonResult::Unknown(error)) => {
-                tracing::warn!(address, %error, "cannot compare the log with that of a slave");
-                round.rocketcluster_slaves.push(address.clone());
-                round.diverged_slaves.push(address);
-                round.has_log_comparison_error = true;
-                round.last_error = Some(error);
-            }
+        match result {
+            Ok(comparison) => poll.record_comparison(address, comparison),
             Err(error) => {
                 tracing::warn!(address, %error, "a slave does not answer");
-                round.last_error = Some(error);
+                poll.last_error = Some(error);
             }
         }
     }
-    round
+    poll
 }
 
-/// Whether the log of a slave continues this one. An empty log is moved to where the slave's
-/// begins.
+/// Prepares to copy a slave's log, and returns whether that log continues this broker's log. An
+/// empty log is first moved to the position at which the slave's log begins.
 pub(super) async fn prepare_recovery(
     node: &HaContext,
     address: &str,
@@ -435,31 +576,30 @@ pub(super) async fn prepare_recovery(
     slave::check_segment_size(store, address, info.segment_size)?;
     if is_empty(store) {
         slave::begin_at(store, info.min_phy_offset).await?;
-    } else {
-        let other = PeerCommitLogChecksumClient {
-            client: &node.client,
-            address,
-        };
-        let compared = divergence::compare(store, &other, info).await?;
-        if compared != CommitLogComparison::Same {
-            // The master's log is the valid one. The slave will cut off its own from where they
-            // differ.
-            let equal_until = match compared {
-                CommitLogComparison::Until(position) => Some(position),
-                _ => None,
-            };
-            tracing::warn!(
-                address,
-                equal_until,
-                "the log of a slave differs from its master's log"
-            );
-            return Ok(false);
-        }
+        return Ok(true);
     }
-    Ok(true)
+
+    let slave_log = PeerCommitLogChecksumClient {
+        client: &node.client,
+        address,
+    };
+    let equal_until = match divergence::compare(store, &slave_log, info).await? {
+        CommitLogComparison::Same => return Ok(true),
+        CommitLogComparison::Until(position) => Some(position),
+        CommitLogComparison::Nothing => None,
+    };
+
+    // The master's log is the valid one. The slave will truncate its own where they differ.
+    tracing::warn!(
+        address,
+        equal_until,
+        "the log of a slave differs from its master's log"
+    );
+    Ok(false)
 }
 
-/// Copies what a slave has beyond the end of this log. Returns the number of bytes.
+/// Copies the part of a slave's log that lies past the end of this broker's log. Returns the number
+/// of copied bytes.
 async fn recover_log_tail(
     node: &HaContext,
     address: &str,
@@ -469,6 +609,7 @@ async fn recover_log_tail(
     if !prepare_recovery(node, address, info).await? {
         return Ok(0);
     }
+
     let from = store.written_offset();
     tracing::warn!(
         address,
@@ -477,22 +618,24 @@ async fn recover_log_tail(
         "copying missing messages back from a slave"
     );
     let mut stream = slave::connect(node, &info.ha_address, true).await?;
-    let copied = slave::copy(
+    let copy_result = slave::copy(
         node,
         &mut stream,
         HaStreamStartPosition::Exactly(from),
         Some(info.confirm_offset),
     )
     .await;
+
     // Only complete messages are kept.
-    let whole = store.confirm_offset();
-    if whole < store.written_offset() {
-        let cutting = Arc::clone(store);
-        spawn_blocking(move || cutting.truncate_to(whole)).await??;
+    let last_message_end = store.confirm_offset();
+    if last_message_end < store.written_offset() {
+        let blocking_store = Arc::clone(store);
+        spawn_blocking(move || blocking_store.truncate_to(last_message_end)).await??;
     }
-    let bytes = store.written_offset().saturating_sub(from);
-    match copied {
-        Ok(()) if store.written_offset() >= info.confirm_offset => Ok(bytes),
+
+    let copied_bytes = store.written_offset().saturating_sub(from);
+    match copy_result {
+        Ok(()) if store.written_offset() >= info.confirm_offset => Ok(copied_bytes),
         Ok(()) => Err(ReplicationError::ClosedBySlave),
         Err(reason) => Err(reason),
     }
@@ -504,13 +647,11 @@ mod tests {
 
     #[test]
     fn who_may_serve_after_a_round() {
-        let round = |name_server_answered, registered_slaves, responding_slaves| {
-            MasterCatchUpSlavePollResults {
-                name_server_answered,
-                registered_slaves,
-                responding_slaves,
-                ..MasterCatchUpSlavePollResults::default()
-            }
+        let round = |name_server_answered, registered_slaves, responding_slaves| SlavePoll {
+            name_server_answered,
+            registered_slaves,
+            responding_slaves,
+            ..SlavePoll::default()
         };
 
         for (round, lost, empty, sync, settled) in [

@@ -15,9 +15,10 @@ use store::MessageStore;
 use super::error::ReplicationError;
 use super::peer::{self, MAX_RANGE_BYTES, PeerBrokerReplicationInfo};
 
-/// Bytes that are compared: at the end of the part that both logs have, and at the beginning of
-/// each file.
+/// The number of bytes that are compared at the end of the part that both logs have, and at most at
+/// the beginning of a message.
 const WINDOW: u64 = 64 << 10;
+/// The number of bytes that are compared at the beginning of each file.
 const HEAD: u64 = 4 << 10;
 
 /// Result of comparing this broker's log with another one.
@@ -31,7 +32,7 @@ pub(super) enum CommitLogComparison {
     Nothing,
 }
 
-/// The other broker, which is asked for checksums of its log.
+/// The broker whose log is compared with this broker's log, by asking it for checksums.
 pub(super) struct PeerCommitLogChecksumClient<'a> {
     pub(super) client: &'a RemotingClient,
     pub(super) address: &'a str,
@@ -48,57 +49,99 @@ pub(super) async fn compare(
     if high <= low {
         return Ok(CommitLogComparison::Nothing);
     }
-    // The end of a file may be filled with zeros, which are equal in any two logs. So the compared
-    // range must contain part of a message.
-    let size = store.segment_size();
+
+    if has_same_tail(store, other, low, high).await? {
+        return Ok(CommitLogComparison::Same);
+    }
+
+    let (from, to) = last_common_file(store, other, low, high).await?;
+    let common_end = last_common_record_end(store, other, from, to).await?;
+    Ok(if common_end >= high {
+        CommitLogComparison::Same
+    } else if common_end > low {
+        CommitLogComparison::Until(common_end)
+    } else {
+        CommitLogComparison::Nothing
+    })
+}
+
+/// Whether the last bytes of `low..high` prove that both logs are equal up to `high`.
+///
+/// The end of a file may be filled with zeros, which are equal in any two logs. So the compared
+/// range grows until it contains part of a message.
+async fn has_same_tail(
+    store: &Arc<MessageStore>,
+    other: &PeerCommitLogChecksumClient<'_>,
+    low: u64,
+    high: u64,
+) -> Result<bool, ReplicationError> {
     let mut window = WINDOW;
     loop {
         let from = high.saturating_sub(window).max(low);
         if !is_zero(store, from, high).await? {
-            if same(store, other, (from, high)).await? {
-                return Ok(CommitLogComparison::Same);
-            }
-            break;
+            return is_same_range(store, other, (from, high)).await;
         }
         if from == low || window >= MAX_RANGE_BYTES {
-            break;
+            return Ok(false);
         }
         window *= 2;
     }
-    // The last file whose first bytes are equal.
-    let heads: Vec<(u64, u64)> = (low / size..high.div_ceil(size))
-        .map(|n| (n * size, (n * size + HEAD).min(high)))
+}
+
+/// The range in which the logs begin to differ: the last file in `low..high` whose first bytes are
+/// equal in both logs.
+async fn last_common_file(
+    store: &Arc<MessageStore>,
+    other: &PeerCommitLogChecksumClient<'_>,
+    low: u64,
+    high: u64,
+) -> Result<(u64, u64), ReplicationError> {
+    let file_size = store.segment_size();
+    let file_heads: Vec<(u64, u64)> = (low / file_size..high.div_ceil(file_size))
+        .map(|n| (n * file_size, (n * file_size + HEAD).min(high)))
         .collect();
-    let (from, to) = match last_same(store, other, &heads).await? {
-        Some(file) => (heads[file].0, (heads[file].0 + size).min(high)),
+
+    Ok(match last_same_range(store, other, &file_heads).await? {
+        Some(index) => {
+            let (file_start, _) = file_heads[index];
+            (file_start, (file_start + file_size).min(high))
+        }
         // The first file differs in its first bytes, but a few messages before the difference may
         // be equal.
-        None => heads[0],
-    };
-    let reader = Arc::clone(store);
-    let places = spawn_blocking(move || reader.record_ranges(from, to)).await??;
-    // The first bytes of a message contain the checksum of its body.
-    let beginnings: Vec<(u64, u64)> = places
-        .iter()
-        .map(|&(begin, end)| (begin, end.min(begin + WINDOW)))
-        .collect();
-    let until = match last_same(store, other, &beginnings).await? {
-        // A blank record fills the rest of its file.
-        Some(last) => match places.get(last + 1) {
-            Some((next, _)) => *next,
-            None if places[last].1 - places[last].0 == BLANK => to,
-            None => places[last].1,
-        },
-        None => from,
-    };
-    Ok(match until {
-        until if until >= high => CommitLogComparison::Same,
-        until if until > low => CommitLogComparison::Until(until),
-        _ => CommitLogComparison::Nothing,
+        None => file_heads[0],
     })
 }
 
-/// Bytes of the header of a blank record.
+/// The end of the last record in `from..to` that is equal in both logs, or `from` if there is none.
+/// The range must lie within one file.
+async fn last_common_record_end(
+    store: &Arc<MessageStore>,
+    other: &PeerCommitLogChecksumClient<'_>,
+    from: u64,
+    to: u64,
+) -> Result<u64, ReplicationError> {
+    let reader = Arc::clone(store);
+    let records = spawn_blocking(move || reader.record_ranges(from, to)).await??;
+
+    // The first bytes of a message contain the checksum of its body.
+    let record_heads: Vec<(u64, u64)> = records
+        .iter()
+        .map(|&(begin, end)| (begin, end.min(begin + WINDOW)))
+        .collect();
+    let Some(index) = last_same_range(store, other, &record_heads).await? else {
+        return Ok(from);
+    };
+
+    let (begin, end) = records[index];
+    Ok(match records.get(index + 1) {
+        Some(&(next_begin, _)) => next_begin,
+        // A blank record fills the rest of its file.
+        None if end - begin == BLANK => to,
+        None => end,
+    })
+}
+
+/// The size of the header of a blank record, in bytes.
 const BLANK: u64 = 8;
 
 /// The beginning of the first file that is missing here and that the other broker has. The log must
@@ -112,15 +155,15 @@ pub(super) async fn missing_here(
         return Ok(None);
     };
     let to = (from + HEAD).min(info.written_offset);
-    if from < info.min_phy_offset || to <= from || same(store, other, (from, to)).await? {
+    if from < info.min_phy_offset || to <= from || is_same_range(store, other, (from, to)).await? {
         return Ok(None);
     }
     Ok(Some(from))
 }
 
-/// The last of these ranges that is equal in both logs. If a range is equal, all ranges before it
-/// are equal, too.
-async fn last_same(
+/// The index of the last of these ranges that is equal in both logs. The search relies on all
+/// ranges before an equal range being equal too.
+async fn last_same_range(
     store: &Arc<MessageStore>,
     other: &PeerCommitLogChecksumClient<'_>,
     ranges: &[(u64, u64)],
@@ -129,7 +172,7 @@ async fn last_same(
     let mut high = ranges.len();
     while low < high {
         let middle = (low + high) / 2;
-        if same(store, other, ranges[middle]).await? {
+        if is_same_range(store, other, ranges[middle]).await? {
             low = middle + 1;
         } else {
             high = middle;
@@ -138,31 +181,34 @@ async fn last_same(
     Ok(low.checked_sub(1))
 }
 
-async fn same(
+/// Whether a range has the same checksum in both logs.
+async fn is_same_range(
     store: &Arc<MessageStore>,
     other: &PeerCommitLogChecksumClient<'_>,
     (from, to): (u64, u64),
 ) -> Result<bool, ReplicationError> {
-    let theirs = peer::fetch_checksums(other.client, other.address, vec![(from, to)]).await?;
+    let peer_checksums =
+        peer::fetch_checksums(other.client, other.address, vec![(from, to)]).await?;
     let reader = Arc::clone(store);
-    let ours = spawn_blocking(move || peer::checksum(&reader, from, to)).await?;
-    match (ours, &theirs[..]) {
-        (Some(ours), [Some(theirs)]) => Ok(ours == *theirs),
+    let own_checksum = spawn_blocking(move || peer::checksum(&reader, from, to)).await?;
+    match (own_checksum, &peer_checksums[..]) {
+        (Some(own_checksum), [Some(peer_checksum)]) => Ok(own_checksum == *peer_checksum),
         // Retention may have deleted a file meanwhile, which says nothing about its content.
         _ => Err(ReplicationError::LogChanged),
     }
 }
 
+/// Whether this broker's log contains only zeros in `from..to`.
 async fn is_zero(store: &Arc<MessageStore>, from: u64, to: u64) -> Result<bool, ReplicationError> {
     let store = Arc::clone(store);
     spawn_blocking(move || {
-        let mut at = from;
+        let mut position = from;
         let mut bytes = Vec::new();
-        while at < to {
+        while position < to {
             bytes.clear();
-            match store.read_range(at, (to - at) as usize, &mut bytes)? {
+            match store.read_range(position, (to - position) as usize, &mut bytes)? {
                 0 => return Err(ReplicationError::LogChanged),
-                n => at += n as u64,
+                n => position += n as u64,
             }
             if bytes.iter().any(|b| *b != 0) {
                 return Ok(false);
@@ -177,17 +223,21 @@ pub(super) fn is_empty(store: &MessageStore) -> bool {
     store.written_offset() == store.min_phy_offset()
 }
 
-/// How the log of a slave relates to this one. Progress in another log would skip messages here.
+/// How the log of a slave relates to this broker's log. Progress that was made in a different log
+/// would skip messages here.
 pub(super) enum SlaveLogComparisonResult {
-    /// One of Apache's brokers, which cannot be asked for its log.
+    /// The slave is an Apache RocketMQ broker, whose log cannot be compared.
     Stock,
+    /// One log continues the other, or one of them is empty.
     Matching(Box<PeerBrokerReplicationInfo>),
+    /// Both logs have records, and neither is known to continue the other.
     Diverged,
     /// The slave has described its log, but the comparison has failed.
     Unknown(ReplicationError),
 }
 
-/// Fails unless a broker of this group answers at this address.
+/// Compares the log of the slave at `address` with this broker's log. Fails unless a broker of this
+/// group responds there.
 pub(super) async fn compare_with_slave(
     broker: &BrokerState,
     client: &RemotingClient,
@@ -198,8 +248,9 @@ pub(super) async fn compare_with_slave(
     };
     // The address of a slave that is gone may belong to another broker by now.
     info.check_group(broker, address)?;
-    let diverged = has_diverged(&broker.store, client, address, &info).await;
-    Ok(match diverged {
+
+    let divergence = has_diverged(&broker.store, client, address, &info).await;
+    Ok(match divergence {
         Ok(false) => SlaveLogComparisonResult::Matching(Box::new(info)),
         Ok(true) => SlaveLogComparisonResult::Diverged,
         Err(error) => SlaveLogComparisonResult::Unknown(error),
@@ -216,6 +267,7 @@ async fn has_diverged(
     if is_empty(store) || info.is_empty() {
         return Ok(false);
     }
+
     let remote = info.segment_size;
     let local = store.segment_size();
     if remote != local {
@@ -225,6 +277,7 @@ async fn has_diverged(
             local,
         });
     }
+
     let comparison = compare(
         store,
         &PeerCommitLogChecksumClient { client, address },

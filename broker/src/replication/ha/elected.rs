@@ -1,7 +1,7 @@
-//! Leads and follows as the controller assigns it ([`super::failover`]).
+//! Makes this broker master or slave, as the controller assigns it ([`super::failover`]).
 //!
 //! A step that changes the log or the member's files is never cancelled, so that it cannot run
-//! beside the next assignment.
+//! concurrently with the next assignment.
 
 use std::io;
 use std::sync::Arc;
@@ -25,38 +25,39 @@ use super::{HaContext, slave};
 
 /// Interval of the checks during a handover, and during the wait for the first slaves of an epoch.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Limit of the wait for the sync of the log.
+/// How long the flush of the log may take before an epoch begins.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// First pause before the next attempt to reach the master; it doubles up to the last.
+/// The delay before the first retry to reach the master. It doubles with each further failure, up
+/// to [`LAST_RETRY`].
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 const LAST_RETRY: Duration = Duration::from_millis(200);
 /// Shorter times without a master are normal in an election, and are not logged.
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 
-/// Carries out one assignment after the other.
+/// Carries out the roles that the controller assigns, one after the other.
 pub(super) async fn run(node: &HaContext, failover: &ControllerModeFailoverService) {
     let mut changes = failover.assignment.subscribe();
     loop {
         let assignment = changes.borrow_and_update().clone();
-        let mut task = ControllerAssignedRoleRunner {
+        let mut runner = AssignmentRunner {
             ha_context: node,
             failover,
             role_changes: &mut changes,
         };
         match &assignment {
             AssignedReplicaRole::Wait => {
-                task.unless_reassigned(std::future::pending::<()>()).await;
+                runner.unless_reassigned(std::future::pending::<()>()).await;
             }
             AssignedReplicaRole::Lead(epoch) => {
-                task.lead(*epoch).await;
-                task.step_down().await;
+                runner.lead(*epoch).await;
+                runner.step_down().await;
             }
-            AssignedReplicaRole::Follow(epoch, master) => drop(task.follow(*epoch, master).await),
+            AssignedReplicaRole::Follow(epoch, master) => drop(runner.follow(*epoch, master).await),
         }
     }
 }
 
-/// How far an elected member has begun its epoch.
+/// The result of an elected member's attempt to begin its epoch.
 enum BeginMasterEpochOutcome {
     /// The epoch is on disk, so the member may append to it.
     Saved,
@@ -66,14 +67,15 @@ enum BeginMasterEpochOutcome {
     Reassigned,
 }
 
-/// Its functions return `None` when the assignment has changed.
-struct ControllerAssignedRoleRunner<'a> {
+/// Carries out one assignment of the controller. Its methods that return an `Option` return `None`
+/// when the assignment has changed.
+struct AssignmentRunner<'a> {
     ha_context: &'a HaContext,
     failover: &'a ControllerModeFailoverService,
     role_changes: &'a mut watch::Receiver<AssignedReplicaRole>,
 }
 
-impl ControllerAssignedRoleRunner<'_> {
+impl AssignmentRunner<'_> {
     fn broker_id(&self) -> i64 {
         i64::try_from(self.failover.member().id()).unwrap_or(i64::MAX)
     }
@@ -82,14 +84,16 @@ impl ControllerAssignedRoleRunner<'_> {
         self.failover.member().last_report().may_lead
     }
 
+    /// Runs `work`, but cancels it and returns `None` if the assignment changes.
     async fn unless_reassigned<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             _ = self.role_changes.changed() => None,
-            done = work => Some(done),
+            output = work => Some(output),
         }
     }
 
+    /// Runs `work` with the store on a thread that may block.
     async fn with_store<T: Send + 'static>(
         &self,
         work: impl FnOnce(&MessageStore) -> Result<T, StoreError> + Send + 'static,
@@ -98,24 +102,18 @@ impl ControllerAssignedRoleRunner<'_> {
         Ok(spawn_blocking(move || work(&store)).await??)
     }
 
-    /// Returns when this member is not the master of the epoch any more.
+    /// Whether this member should hand the master role over to another one.
+    fn has_successor(&self) -> bool {
+        self.failover.member().successor().is_some()
+    }
+
+    /// Serves as the master of the epoch. Returns when this member is not its master any more.
     async fn lead(&mut self, epoch: u64) -> Option<()> {
-        let node = self.ha_context;
-        let failover = self.failover;
-        let broker = &node.broker;
-        let wants_successor = || failover.member().successor().is_some();
         match self.begin_epoch(epoch).await {
             Ok(BeginMasterEpochOutcome::Saved) => {}
             Ok(BeginMasterEpochOutcome::Unsaved(reason)) => {
                 tracing::warn!(epoch, %reason, "cannot begin to serve as master");
-                // If no slave connects, the resignation tells the controller that the group is
-                // stuck.
-                let deadline = Instant::now() + broker.node.settings.election_timeout.duration();
-                let expects_slave =
-                    || Instant::now() < deadline || !broker.replicas.slaves().is_empty();
-                while !wants_successor() && !self.may_lead() && expects_slave() {
-                    self.unless_reassigned(sleep(HEARTBEAT_INTERVAL)).await?;
-                }
+                self.let_slaves_copy().await?;
                 return self.hand_over(epoch).await;
             }
             Ok(BeginMasterEpochOutcome::Reassigned) => return None,
@@ -125,34 +123,74 @@ impl ControllerAssignedRoleRunner<'_> {
                 return self.unless_reassigned(std::future::pending()).await;
             }
         }
-        // Like the first entry of a Raft leader: what this log has must be confirmed before it is
-        // shown, and be in its queues before the next message gets an offset.
-        let start = broker.store.written_offset();
+
+        self.wait_log_confirmed(epoch).await?;
+        if self.ha_context.broker.store.gate_is_open() {
+            self.serve(epoch).await;
+        }
+
+        self.wait_for_handover(epoch).await?;
+        self.hand_over(epoch).await
+    }
+
+    /// Waits while slaves copy the log of a member that could not save its epoch, until there is a
+    /// successor or this member may lead again.
+    ///
+    /// If no slave connects, the wait ends after the election timeout. The resignation that follows
+    /// tells the controller that the group is stuck.
+    async fn let_slaves_copy(&mut self) -> Option<()> {
+        let node = self.ha_context;
+        let broker = &node.broker;
+        let deadline = Instant::now() + broker.node.settings.election_timeout.duration();
+        let expects_slave = || Instant::now() < deadline || !broker.replicas.slaves().is_empty();
+
+        while !self.has_successor() && !self.may_lead() && expects_slave() {
+            self.unless_reassigned(sleep(HEARTBEAT_INTERVAL)).await?;
+        }
+        Some(())
+    }
+
+    /// Waits until the existing log is confirmed and the store accepts messages, or until there is
+    /// a successor.
+    ///
+    /// This is like the first entry of a Raft leader: the existing messages must be confirmed
+    /// before they become visible, and be in their queues before the next message gets an offset.
+    async fn wait_log_confirmed(&mut self, epoch: u64) -> Option<()> {
+        let node = self.ha_context;
+        let failover = self.failover;
+        let store = &node.broker.store;
+        let epoch_start = store.written_offset();
         let is_confirmed = || {
             let marks = failover.with_slaves(epoch, |_| ());
-            marks.is_some_and(|((), marks)| marks.confirm_offset >= start)
-                && broker.store.open_gate(epoch).is_ok()
+            marks.is_some_and(|((), marks)| marks.confirm_offset >= epoch_start)
+                && store.open_gate(epoch).is_ok()
         };
+
         let mut pause = POLL_INTERVAL;
-        while !wants_successor() && !is_confirmed() {
+        while !self.has_successor() && !is_confirmed() {
             self.unless_reassigned(sleep(pause)).await?;
             pause = (pause + POLL_INTERVAL).min(HEARTBEAT_INTERVAL);
         }
-        if broker.store.gate_is_open() {
-            self.serve(epoch).await;
-        }
+        Some(())
+    }
+
+    /// Waits until there is a successor, and the slaves have nearly the whole log.
+    async fn wait_for_handover(&mut self, epoch: u64) -> Option<()> {
+        let failover = self.failover;
         loop {
-            while !wants_successor() {
+            while !self.has_successor() {
                 self.unless_reassigned(failover.heartbeat_or_report_handled.notified())
                     .await?;
             }
-            // Sends go on until the slaves are close, so a slave that is stuck holds up nobody.
-            let end = broker.store.written_offset();
-            while wants_successor() && !failover.member().is_replicated(epoch, end) {
+
+            // Messages are accepted until the slaves are close, so a stuck slave blocks no
+            // producer.
+            let end = self.ha_context.broker.store.written_offset();
+            while self.has_successor() && !failover.member().is_replicated(epoch, end) {
                 self.unless_reassigned(sleep(POLL_INTERVAL)).await?;
             }
-            if wants_successor() {
-                return self.hand_over(epoch).await;
+            if self.has_successor() {
+                return Some(());
             }
         }
     }
@@ -163,7 +201,7 @@ impl ControllerAssignedRoleRunner<'_> {
     /// slaves connect even if it fails to save the epoch.
     async fn begin_epoch(&self, epoch: u64) -> Result<BeginMasterEpochOutcome, ReplicationError> {
         slave::wait_persisted(self.ha_context).await?;
-        let log = self.with_store(|store| {
+        let flush = self.with_store(|store| {
             store.hold_confirm();
             store.follow_log()?;
             let end = store.last_record_end()?;
@@ -173,28 +211,32 @@ impl ControllerAssignedRoleRunner<'_> {
             let is_synced = store.wait_flushed(end, FLUSH_TIMEOUT);
             Ok(is_synced.then(|| store.min_phy_offset()..end))
         });
-        let log = log.await?.ok_or(ReplicationError::FlushTimeout)?;
+        let log_range = flush.await?.ok_or(ReplicationError::FlushTimeout)?;
+
         let failover = self.failover;
-        if !failover.member().begin_epoch(epoch, log) {
+        if !failover.member().begin_epoch(epoch, log_range) {
             failover.refresh();
             return Ok(BeginMasterEpochOutcome::Reassigned);
         }
-        let saved = failover.save().await;
-        if saved.is_ok() || !self.may_lead() && failover.is_log_id_saved().await {
+
+        let save_result = failover.save().await;
+        if save_result.is_ok() || (!self.may_lead() && failover.is_log_id_saved().await) {
             failover.member().lead(epoch, failover.now());
         }
         failover.refresh();
+
         let accepts_slaves = failover.member().leading_epoch() == Some(epoch);
-        match saved {
+        match save_result {
             Ok(()) => Ok(BeginMasterEpochOutcome::Saved),
             Err(error) if accepts_slaves => Ok(BeginMasterEpochOutcome::Unsaved(error)),
             Err(error) => Err(error.into()),
         }
     }
 
+    /// Gives the broker the master role for this epoch, unless the epoch ends meanwhile.
     async fn serve(&self, epoch: u64) {
         let broker = &self.ha_context.broker;
-        let preparing = Arc::clone(broker);
+        let blocking_broker = Arc::clone(broker);
         let reason = self
             .failover
             .member()
@@ -202,16 +244,17 @@ impl ControllerAssignedRoleRunner<'_> {
             .map(|state| state.election.reason);
         let prepare = move || {
             let is_clean = reason.is_some_and(|reason| reason.is_clean());
-            if !is_clean && !super::divergence::is_empty(&preparing.store) {
-                preparing.store.mark_lost_tail();
+            if !is_clean && !super::divergence::is_empty(&blocking_broker.store) {
+                blocking_broker.store.mark_lost_tail();
             }
-            Leadership::of(&preparing).prepare()
+            Leadership::of(&blocking_broker).prepare()
         };
 
         // A panic ends the heartbeats, too, so that another member is elected.
         let prepared = spawn_blocking(prepare)
             .await
             .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+
         let member = self.failover.member();
         let Some(state) = member.state().filter(|state| state.epoch == epoch) else {
             return;
@@ -224,11 +267,12 @@ impl ControllerAssignedRoleRunner<'_> {
             "serving as master"
         );
         drop(member);
+
         Leadership::of(broker).lead(prepared, epoch);
     }
 
-    /// Takes no more requests, lets the slaves get the log with the last offsets, and resigns. A
-    /// slave that does not get it leaves the in-sync set first, so this member may be elected
+    /// Stops accepting requests, lets the slaves copy the log with the last offsets, and resigns. A
+    /// slave that does not get the log leaves the in-sync set first, so this member may be elected
     /// again.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
         let broker = &self.ha_context.broker;
@@ -242,7 +286,9 @@ impl ControllerAssignedRoleRunner<'_> {
         };
         tracing::info!(epoch, successor, "handing the role of master over");
         Leadership::of(broker).begin_handover(self.broker_id());
-        let drained = async {
+
+        // Log the last offsets, close the gate, and wait until everything is acknowledged.
+        let drain = async {
             let state_log = Arc::clone(&broker.state_log);
             let _ = spawn_blocking(move || state_log.tick()).await;
             broker.store.close_gate();
@@ -253,13 +299,14 @@ impl ControllerAssignedRoleRunner<'_> {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // A disk that is full or hangs may never take the rest, which is not acknowledged then.
+        // A disk that is full or hangs may never write the rest, which is then not acknowledged.
         let limit = broker.node.settings.election_timeout.duration() / 2;
-        let drained = self.unless_reassigned(timeout(limit, drained));
-        if drained.await?.is_err() {
+        let drain_result = self.unless_reassigned(timeout(limit, drain)).await?;
+        if drain_result.is_err() {
             tracing::warn!("the end of the log is not confirmed yet: the handover takes longer");
             broker.store.close_gate();
         }
+
         while !failover.resign(epoch) {
             self.unless_reassigned(sleep(POLL_INTERVAL)).await?;
         }
@@ -270,54 +317,61 @@ impl ControllerAssignedRoleRunner<'_> {
         let broker = &self.ha_context.broker;
         broker.store.close_gate();
         broker.store.hold_confirm();
-        // A former master is a slave at once, because all that it shows is confirmed.
+        // A former master becomes a slave at once, because all of its visible messages are
+        // confirmed.
         Leadership::of(broker).step_down(RoleAfterStepDown::Slave(self.broker_id()), 0);
         self.failover.refresh();
     }
 
-    /// Copies the master's log, and connects again whenever that ends.
+    /// Copies the master's log, and reconnects whenever the connection ends.
     async fn follow(&mut self, epoch: u64, master: &ReplicaAddresses) -> Option<()> {
         let node = self.ha_context;
         let failover = self.failover;
         let ha_client = &node.broker.ha_client;
         ha_client.set_disconnected("a new master was elected".to_owned());
-        let mut retry = FIRST_RETRY;
-        let mut since = Instant::now();
+
+        let mut retry_delay = FIRST_RETRY;
+        let mut outage_started_at = Instant::now();
         let mut log_throttle = LogThrottle::default();
         loop {
-            let had = node.broker.store.appended_offset();
-            let begun = Instant::now();
-            let ended = self.follow_once(epoch, master).await;
-            let has_worked = ha_client.status().connected
-                && (node.broker.store.appended_offset() > had || begun.elapsed() > LAST_RETRY);
-            let Some(error) = ended else {
+            let previous_end = node.broker.store.appended_offset();
+            let attempt_started_at = Instant::now();
+            let outcome = self.follow_once(epoch, master).await;
+            let was_working = ha_client.status().connected
+                && (node.broker.store.appended_offset() > previous_end
+                    || attempt_started_at.elapsed() > LAST_RETRY);
+            let Some(error) = outcome else {
                 ha_client.set_disconnected(ReplicationError::EpochEnded.to_string());
                 return None;
             };
+
             let is_refused = matches!(error, ReplicationError::MasterRefused(_));
             let reason = error.to_string();
-            if has_worked {
+            if was_working {
                 tracing::info!(epoch, reason, "the connection to the master has ended");
-                (retry, since, log_throttle) =
-                    (FIRST_RETRY, Instant::now(), LogThrottle::default());
-            } else if since.elapsed() > QUIET_OUTAGE
+                retry_delay = FIRST_RETRY;
+                outage_started_at = Instant::now();
+                log_throttle = LogThrottle::default();
+            } else if outage_started_at.elapsed() > QUIET_OUTAGE
                 && log_throttle.record_failure(Instant::now(), &reason)
             {
                 let master = &master.for_brokers;
                 tracing::warn!(epoch, master, reason, "not following the master");
             }
+
             ha_client.set_disconnected(reason);
             failover.member().master_disconnected(epoch, is_refused);
-            if retry < LAST_RETRY {
-                // The controller may know more, or wait for this report.
+            if retry_delay < LAST_RETRY {
+                // The controller may know a newer master, or may be waiting for this report.
                 failover.report_now();
             }
-            self.unless_reassigned(sleep(retry)).await?;
-            retry = (retry * 2).min(LAST_RETRY);
+
+            self.unless_reassigned(sleep(retry_delay)).await?;
+            retry_delay = (retry_delay * 2).min(LAST_RETRY);
         }
     }
 
-    /// One connection, which always ends with an error.
+    /// Connects to the master once and copies its log. Returns the error that ended the connection.
     async fn follow_once(
         &mut self,
         epoch: u64,
@@ -327,14 +381,17 @@ impl ControllerAssignedRoleRunner<'_> {
         let failover = self.failover;
         let broker = &node.broker;
         let address = &master.for_brokers;
-        let info = peer::fetch_elected_master_info(&node.client, address, epoch);
-        let info = match self.unless_reassigned(info).await? {
+
+        let request = peer::fetch_elected_master_info(&node.client, address, epoch);
+        let info = match self.unless_reassigned(request).await? {
             Ok(info) => info,
             Err(error) => return Some(error),
         };
-        let aligned = self.align(address, &info).await;
+
+        // Aligning changes the log, so a new assignment must not cancel it.
+        let align_result = self.align(address, &info).await;
         let copy = async {
-            aligned?;
+            align_result?;
             let mut stream = slave::connect(node, &master.replication, true).await?;
             let start = HaStreamStartPosition::Member(ReplicaHandshake {
                 master_epoch: epoch,
@@ -346,15 +403,20 @@ impl ControllerAssignedRoleRunner<'_> {
                 .ha_client
                 .update(|ha_client| ha_client.master_max_offset = Some(info.written_offset));
             tokio::select! {
-                ended = slave::copy(node, &mut stream, start, None) => ended,
+                copy_result = slave::copy(node, &mut stream, start, None) => copy_result,
                 () = slave::watch_end(node, Some(address), true) => Ok(()),
             }
         };
-        let ended: Result<(), ReplicationError> = self.unless_reassigned(copy).await?;
-        Some(ended.err().unwrap_or(ReplicationError::ClosedByMaster))
+
+        let copy_result: Result<(), ReplicationError> = self.unless_reassigned(copy).await?;
+        Some(
+            copy_result
+                .err()
+                .unwrap_or(ReplicationError::ClosedByMaster),
+        )
     }
 
-    /// Makes this log a beginning of the master's, and takes its epochs.
+    /// Truncates this broker's log to a prefix of the master's log, and adopts the master's epochs.
     async fn align(
         &self,
         address: &str,
@@ -367,35 +429,41 @@ impl ControllerAssignedRoleRunner<'_> {
         failover
             .member()
             .master_answered(info.epochs.highest(), failover.now());
+
         let priority = store::AppendPriorityOnFullDisk::Essential;
         broker.store.check_writable(priority, || 0)?;
         slave::wait_persisted(node).await?;
         broker.store.hold_confirm();
         self.with_store(MessageStore::follow_log).await?;
-        let min = broker.store.min_phy_offset();
-        let end = broker.store.written_offset();
-        let common = failover
+
+        // Find the end of the common prefix, and keep a copy of the bytes after it.
+        let log_start = broker.store.min_phy_offset();
+        let log_end = broker.store.written_offset();
+        let common_end = failover
             .member()
-            .common_end(end, &info.epochs, info.written_offset);
-        let common = common.unwrap_or(end).max(min);
-        if common < end {
-            failover.keep_truncated(common..end).await;
+            .common_end(log_end, &info.epochs, info.written_offset)
+            .unwrap_or(log_end)
+            .max(log_start);
+        if common_end < log_end {
+            failover.keep_truncated(common_end..log_end).await;
         }
-        let kept = slave::kept_end(node, common);
-        if kept < common {
+
+        let kept_end = slave::kept_end(node, common_end);
+        if kept_end < common_end {
             failover.distrust().await?;
         }
-        if kept < end {
+        if kept_end < log_end {
             broker
                 .ha_client
-                .update(|ha_client| ha_client.truncated_bytes += end - kept);
-            self.with_store(move |store| store.truncate_to(kept))
+                .update(|ha_client| ha_client.truncated_bytes += log_end - kept_end);
+            self.with_store(move |store| store.truncate_to(kept_end))
                 .await?;
         }
-        if kept == min {
+        if kept_end == log_start {
             broker.state_log.forget_deleted_queues();
         }
-        // With common epochs, this is one checksum.
+
+        // Verify the result by checksums. If the logs have common epochs, one checksum is enough.
         slave::align(node, address, info).await?;
         if !failover.member().adopt(info.epochs.clone()) {
             return Err(ReplicationError::EpochEnded);

@@ -24,9 +24,9 @@ pub(crate) enum PeerBrokerRequestError {
         code: i32,
         remark: String,
     },
-    #[error("an answer that cannot be read: {0}")]
+    #[error("the response cannot be parsed: {0}")]
     Body(#[from] JsonError),
-    #[error("an answer whose {field} is not a number: {value:?}")]
+    #[error("the field {field} of the response is not a number: {value:?}")]
     InvalidNumber { field: &'static str, value: String },
     #[error("{address} answered for {received} of {requested} ranges")]
     ChecksumCount {
@@ -68,7 +68,7 @@ pub(crate) struct BrokerGroupMismatch {
 /// Why this broker's log cannot be prepared, compared with another one, or copied from it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReplicationError {
-    // The other broker.
+    // Errors of the other broker.
     #[error(transparent)]
     Request(#[from] PeerBrokerRequestError),
     /// Nothing listens on the main port of the elected master, so the controller need not wait.
@@ -98,7 +98,7 @@ pub(crate) enum ReplicationError {
     #[error("the epoch has ended")]
     EpochEnded,
 
-    // The comparison.
+    // Errors of the comparison of the logs.
     #[error(
         "log files of {address} have {remote} bytes and ours have {local}: a slave needs the same mappedFileSizeCommitLog as its master. A new value takes effect only in an empty store"
     )]
@@ -114,7 +114,7 @@ pub(crate) enum ReplicationError {
     )]
     MasterLogEmpty { address: String, bytes: u64 },
     #[error(
-        "the log here ({} to {}) and that of {address} ({} to {}) have nothing in common, and the master's log does not begin behind the end of this one. This slave keeps its log; empty its directory if the master's log is the right one",
+        "the log here ({} to {}) and that of {address} ({} to {}) have nothing in common, and the master's log does not begin after the end of this one. This slave keeps its log; empty its directory if the master's log is the right one",
         .local.start, .local.end, .remote.start, .remote.end
     )]
     UnrelatedLogs {
@@ -127,7 +127,7 @@ pub(crate) enum ReplicationError {
     )]
     TruncationForbidden,
 
-    // The stream.
+    // Errors of the replication stream.
     #[error("no name server knows the replication address of the master")]
     HaAddressUnknown,
     #[error("no connection to {address}: {error}")]
@@ -149,7 +149,7 @@ pub(crate) enum ReplicationError {
     #[error("cannot begin at the position of the master's last file: {0}")]
     BeginAtLastFile(Box<ReplicationError>),
 
-    // This broker.
+    // Errors of this broker.
     #[error("this slave's log cannot be written")]
     WriteTimeout,
     #[error("this broker's log cannot be flushed")]

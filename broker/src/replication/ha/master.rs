@@ -33,14 +33,16 @@ use super::protocol::{
 use super::replicas::{InSyncReplicaPolicy, SlaveReplica};
 use super::{HaContext, HaService, TICK};
 
-/// Limit of connections; a further one replaces the oldest that is not a slave yet, or is closed.
+/// Maximum number of connections. A further connection replaces the oldest one that is not a
+/// slave's yet, or is closed if there is none.
 const MAX_SLAVES: usize = 64;
-/// Limit of bytes that are written to the socket at once, read from memory and from disk.
+/// Approximate limit of the bytes per socket write, for data that is read from memory.
 const WRITE_FROM_MEMORY: usize = 256 << 10;
+/// Approximate limit of the bytes per socket write, for data that is read from disk.
 const WRITE_FROM_DISK: usize = 1 << 20;
 /// Reads from disk may exceed the rate for this long before they pause.
 const BURST: Duration = Duration::from_millis(50);
-/// Interval in which a master without slaves checks whether it has one now.
+/// Interval at which a master without slaves checks whether a slave has connected.
 const IDLE_TICK: Duration = Duration::from_secs(1);
 /// Pause after a failed accept, for example when there are no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -64,7 +66,7 @@ enum HaSlaveDisconnectReason {
     },
     #[error("the slave reports position {position}, but this log ends at {written}")]
     ReportOutOfRange { position: i64, written: u64 },
-    #[error("the slave reports what it has not been sent")]
+    #[error("the slave reports a position or ping that it has not been sent")]
     ReportAheadOfStream,
     #[error("nothing heard for {0:?}")]
     IdleTimeout(Duration),
@@ -85,50 +87,56 @@ pub(super) struct HaDiskReadLimiter {
 }
 
 impl HaDiskReadLimiter {
-    /// Counts this many bytes. Returns the time until which the caller must pause, if it must.
+    /// Accounts for a read of `bytes`. Returns the time until which the caller must pause, or
+    /// `None` if it may continue.
     fn take(&mut self, bytes: u64, rate: u64, now: Instant) -> Option<Instant> {
         if rate == 0 {
             return None;
         }
+
         let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        let paid = self.next_read_at.map_or(now, |paid| paid.max(now)) + cost;
-        self.next_read_at = Some(paid);
-        (paid > now + BURST).then_some(paid)
+        let next_read_at = self.next_read_at.map_or(now, |previous| previous.max(now)) + cost;
+        self.next_read_at = Some(next_read_at);
+        (next_read_at > now + BURST).then_some(next_read_at)
     }
 }
 
-/// Limit in bytes per second for a slave that is `behind` bytes behind, while the log grows by
+/// Limit in bytes per second for a slave that is `lag` bytes behind, while the log grows by
 /// `growth` bytes per second; 0 means no limit. A slave that is in sync has no limit. The limit is
 /// at least twice the growth, so that every slave catches up.
-fn catch_up_rate(config: &BrokerConfig, behind: u64, growth: u64) -> u64 {
+fn catch_up_rate(config: &BrokerConfig, lag: u64, growth: u64) -> u64 {
     let bytes = |value: i64| u64::try_from(value).unwrap_or(0);
     match bytes(config.ha_catch_up_bytes_per_second) {
         0 => 0,
-        _ if behind <= bytes(config.ha_max_gap_not_in_sync) => 0,
+        _ if lag <= bytes(config.ha_max_gap_not_in_sync) => 0,
         rate => rate.max(growth.saturating_mul(2)),
     }
 }
 
 /// Accepts slaves until the broker stops.
-pub(super) async fn accept(node: &HaContext, listener: TcpListener) {
+pub(super) async fn accept(context: &HaContext, listener: TcpListener) {
     let mut slaves = ConnectionTaskSet::for_servers(MAX_SLAVES);
     loop {
         slaves.let_replaced_close().await;
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
-                    let node = node.clone();
+                    let context = context.clone();
                     let peer = canonical(peer);
                     let Ok(slot) = slaves.make_room() else {
                         tracing::warn!(%peer, "too many slaves");
                         continue;
                     };
-                    // All tasks run on this thread, so none becomes a slave while it is replaced.
-                    let broker = Arc::clone(&node.broker);
-                    let is_slave = move || broker.replicas.slaves().iter().any(|slave| slave.peer == peer);
+
+                    // All tasks run on this thread, so a connection cannot become a slave while it
+                    // is being replaced.
+                    let broker = Arc::clone(&context.broker);
+                    let is_slave = move || {
+                        broker.replicas.slaves().iter().any(|slave| slave.peer == peer)
+                    };
                     slaves.spawn(is_slave, async move {
                         let _slot = slot;
-                        serve(&node, stream, peer).await;
+                        serve(&context, stream, peer).await;
                     });
                 }
                 Err(error) => {
@@ -141,46 +149,55 @@ pub(super) async fn accept(node: &HaContext, listener: TcpListener) {
     }
 }
 
-/// In regular intervals: answers sends that waited too long for slaves, checks which slaves are
-/// still in sync, and measures the growth of the log.
-pub(super) async fn tick_loop(node: &HaContext) {
-    let HaContext { broker, ha, .. } = node;
-    let mut from = broker.store.written_offset();
-    let mut since = Instant::now();
+/// Periodically responds to send requests that have waited too long for slaves, checks which slaves
+/// are still in sync, and measures the growth of the log.
+pub(super) async fn tick_loop(context: &HaContext) {
+    let HaContext { broker, ha, .. } = context;
+    let mut sampled_offset = broker.store.written_offset();
+    let mut sampled_at = Instant::now();
+
     loop {
-        let idle = broker.pending_send_acks.waiting() == 0 && broker.replicas.slaves().is_empty();
-        sleep(if idle { IDLE_TICK } else { TICK }).await;
-        if since.elapsed() >= IDLE_TICK {
+        let is_idle =
+            broker.pending_send_acks.waiting() == 0 && broker.replicas.slaves().is_empty();
+        sleep(if is_idle { IDLE_TICK } else { TICK }).await;
+
+        if sampled_at.elapsed() >= IDLE_TICK {
             let end = broker.store.written_offset();
-            let passed = since.elapsed().as_secs_f64();
-            let growth = end.saturating_sub(from) as f64 / passed;
+            let elapsed_seconds = sampled_at.elapsed().as_secs_f64();
+            let growth = end.saturating_sub(sampled_offset) as f64 / elapsed_seconds;
             ha.log_growth_bytes_per_second
                 .store(growth as u64, Ordering::Relaxed);
-            (from, since) = (end, Instant::now());
+            sampled_offset = end;
+            sampled_at = Instant::now();
         }
-        if idle {
+
+        if is_idle {
             continue;
         }
-        release_acks(node);
+        release_acks(context);
+
         let timeout =
             Duration::from_millis(u64::try_from(broker.node.config().slave_timeout).unwrap_or(0));
-        if let Some(before) = Instant::now().checked_sub(timeout) {
+        if let Some(cutoff) = Instant::now().checked_sub(timeout) {
             broker
                 .pending_send_acks
-                .expire_replicated(before, broker.replicas.replicated_position());
+                .expire_replicated(cutoff, broker.replicas.replicated_position());
         }
     }
 }
 
-/// Releases the responses that a change can affect: a slave reported its position, connected or
-/// disconnected.
-fn release_acks(node: &HaContext) {
-    let broker = &node.broker;
-    let rule = InSyncReplicaPolicy::new(&broker.node.config());
-    if node.failover().is_none()
-        && broker
-            .replicas
-            .evaluate(broker.store.written_offset(), &rule)
+/// Releases the responses that are replicated now. Called when a slave has reported its position,
+/// connected or disconnected.
+fn release_acks(context: &HaContext) {
+    let broker = &context.broker;
+    let policy = InSyncReplicaPolicy::new(&broker.node.config());
+    if context.failover().is_some() {
+        return;
+    }
+
+    if broker
+        .replicas
+        .evaluate(broker.store.written_offset(), &policy)
     {
         broker.pending_send_acks.release_replicated(
             &broker.store.watermarks(),
@@ -189,33 +206,43 @@ fn release_acks(node: &HaContext) {
     }
 }
 
-async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
+/// Serves one replication connection from the TLS handshake until it ends.
+async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
     let _ = stream.set_nodelay(true);
-    // A slave begins with its report.
-    let silence = milliseconds(node.broker.node.config().ha_housekeeping_interval);
-    let accepted = timeout(silence, node.broker.node.tls.accept_peer_or_log(stream)).await;
+
+    // A slave speaks first, with its report, so waiting for its first bytes is safe.
+    let idle_timeout = milliseconds(context.broker.node.config().ha_housekeeping_interval);
+    let accepted = timeout(
+        idle_timeout,
+        context.broker.node.tls.accept_peer_or_log(stream),
+    )
+    .await;
     let Ok(Ok(stream)) = accepted else {
         return;
     };
-    let connection = Arc::new(Mutex::new(HaConnection::new(node, stream, peer)));
+
+    let connection = Arc::new(Mutex::new(HaConnection::new(context, stream, peer)));
     {
-        let mut all = node.ha.slave_connections.lock();
-        all.retain(|other| other.strong_count() > 0);
-        all.push(Arc::downgrade(&connection));
+        let mut connections = context.ha.slave_connections.lock();
+        connections.retain(|other| other.strong_count() > 0);
+        connections.push(Arc::downgrade(&connection));
     }
-    let end = run(node, &connection).await;
+
+    let outcome = run(context, &connection).await;
+
     let mut slave = connection.lock();
     if let Some(replica) = slave.replica.take() {
-        node.broker.replicas.remove(&replica);
-        release_acks(node);
+        context.broker.replicas.remove(&replica);
+        release_acks(context);
     }
-    if let (Some(failover), Some((epoch, connection))) =
-        (node.failover(), slave.master_epoch_and_connection_id)
+    if let (Some(failover), Some((epoch, connection_id))) =
+        (context.failover(), slave.master_epoch_and_connection_id)
     {
-        failover.with_slaves(epoch, |slaves| slaves.disconnect(connection));
+        failover.with_slaves(epoch, |slaves| slaves.disconnect(connection_id));
         failover.refresh();
     }
-    match end {
+
+    match outcome {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
         // An election ends all connections, and the in-sync set shows what matters.
         Err(reason)
@@ -228,8 +255,8 @@ async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
     }
 }
 
-/// Sends the end of the log to the slaves that wait for it, without waking their tasks. These do
-/// whatever does not succeed at once.
+/// Sends new log data to the slaves that wait for it, without waking their tasks. If a send cannot
+/// complete immediately, the tasks are woken to finish it.
 pub(super) fn send_new_data(ha: &HaService) {
     let connections: SmallVec<[_; 4]> = ha
         .slave_connections
@@ -237,71 +264,79 @@ pub(super) fn send_new_data(ha: &HaService) {
         .iter()
         .filter_map(Weak::upgrade)
         .collect();
-    let mut is_done = true;
+
+    let mut is_all_sent = true;
     for connection in connections {
-        is_done &= connection
+        is_all_sent &= connection
             .try_lock()
             .is_some_and(|mut slave| slave.try_send());
     }
-    if !is_done {
+
+    if !is_all_sent {
         ha.send_notifier.raise();
     }
 }
 
 /// Sends the log and handles reports until the connection ends.
 async fn run(
-    node: &HaContext,
+    context: &HaContext,
     connection: &Mutex<HaConnection>,
 ) -> Result<(), HaSlaveDisconnectReason> {
     let mut input = [0; 1024];
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut pause = pin!(sleep_until(Instant::now()));
+
     loop {
+        // Fill the send buffer, from memory if possible.
         let has_filled = {
             let mut slave = connection.lock();
             slave.is_waiting_for_data = false;
             !slave.may_fill() || slave.fill_from_memory()?
         };
-        if !has_filled && let Some(until) = fill_from_disk(node, connection).await? {
+        if !has_filled && let Some(until) = fill_from_disk(context, connection).await? {
             pause.as_mut().reset(until);
         }
-        let (waits, is_paused, next) = {
+
+        // Wait for socket I/O, new log data, the end of a pause, or the next tick.
+        let (is_waiting, is_paused, next_offset) = {
             let mut slave = connection.lock();
             slave.is_waiting_for_data = slave.is_idle();
             let is_paused = slave.disk_reads_paused_until.is_some();
             (slave.is_waiting_for_data, is_paused, slave.next_phy_offset)
         };
-        let moved = node
+        let log_grown = context
             .ha
             .send_notifier
-            .moved_unless(|| node.broker.store.written_offset() > next);
-        let transferred =
-            std::future::poll_fn(|cx| connection.lock().poll_transfer(cx, &mut input));
+            .moved_unless(|| context.broker.store.written_offset() > next_offset);
+        let transfer = std::future::poll_fn(|cx| connection.lock().poll_transfer(cx, &mut input));
         tokio::select! {
-            transferred = transferred => match (transferred?, node.failover()) {
+            outcome = transfer => match (outcome?, context.failover()) {
                 (HaSocketIoOutcome::Received(0), _) => return Ok(()),
-                (HaSocketIoOutcome::Received(n), Some(failover)) => {
-                    connection.lock().handle_member_reports(failover, &input[..n])?;
+                (HaSocketIoOutcome::Received(length), Some(failover)) => {
+                    connection.lock().handle_member_reports(failover, &input[..length])?;
                 }
-                (HaSocketIoOutcome::Received(n), None) => connection.lock().handle_reports(&input[..n])?,
+                (HaSocketIoOutcome::Received(length), None) => {
+                    connection.lock().handle_reports(&input[..length])?;
+                }
                 (HaSocketIoOutcome::Sent, _) => {}
             },
-            () = moved, if waits => {}
+            () = log_grown, if is_waiting => {}
             () = pause.as_mut(), if is_paused => connection.lock().disk_reads_paused_until = None,
             _ = tick.tick() => connection.lock().tick()?,
         }
     }
 }
 
-/// Fills the output with old chunks. Returns until when the next such read must wait, if it must.
+/// Fills the send buffer with chunks that are read from disk. Returns the time until which the next
+/// disk read must wait, or `None` if it need not wait.
 async fn fill_from_disk(
-    node: &HaContext,
+    context: &HaContext,
     connection: &Mutex<HaConnection>,
 ) -> Result<Option<Instant>, HaSlaveDisconnectReason> {
-    let store = Arc::clone(&node.broker.store);
-    let config = node.broker.node.config();
-    let (from, mut out) = {
+    let store = Arc::clone(&context.broker.store);
+    let config = context.broker.node.config();
+    let (start_offset, mut buffer) = {
         let mut slave = connection.lock();
         slave.begin_output();
         (
@@ -309,22 +344,34 @@ async fn fill_from_disk(
             std::mem::take(&mut slave.send_buffer),
         )
     };
+
     let batch = batch_size(&config);
-    let read = runtime::task::spawn_blocking(move || {
-        chunks(&store, from, batch, WRITE_FROM_DISK, &mut out).map(|next| (out, next))
+    let read_task = runtime::task::spawn_blocking(move || {
+        append_chunks(&store, start_offset, batch, WRITE_FROM_DISK, &mut buffer)
+            .map(|next_offset| (buffer, next_offset))
     });
-    let (out, next) = read.await??;
-    let behind = node.broker.store.written_offset().saturating_sub(next);
-    let growth = node.ha.log_growth_bytes_per_second.load(Ordering::Relaxed);
-    let rate = catch_up_rate(&config, behind, growth);
-    let paused_until = node
+    let (buffer, next_offset) = read_task.await??;
+
+    let lag = context
+        .broker
+        .store
+        .written_offset()
+        .saturating_sub(next_offset);
+    let growth = context
         .ha
-        .disk_read_limiter
-        .lock()
-        .take(next - from, rate, Instant::now());
+        .log_growth_bytes_per_second
+        .load(Ordering::Relaxed);
+    let rate = catch_up_rate(&config, lag, growth);
+    let paused_until =
+        context
+            .ha
+            .disk_read_limiter
+            .lock()
+            .take(next_offset - start_offset, rate, Instant::now());
+
     let mut slave = connection.lock();
     slave.disk_reads_paused_until = paused_until;
-    slave.end_output(out, next)?;
+    slave.end_output(buffer, next_offset)?;
     Ok(paused_until)
 }
 
@@ -334,7 +381,9 @@ enum HaSocketIoOutcome {
     Sent,
 }
 
-/// Only [`HaConnection::try_send`] is called on other threads than that of replication.
+/// The master's end of the replication connection to one slave.
+///
+/// Only [`HaConnection::try_send`] is called from threads other than the replication thread.
 pub(super) struct HaConnection {
     ha_context: HaContext,
     stream: MaybeTlsStream,
@@ -342,8 +391,9 @@ pub(super) struct HaConnection {
     /// Set after the slave's first report.
     replica: Option<Arc<SlaveReplica>>,
     reports: SlaveOffsetReportReader,
-    /// In controller mode: the reports of the handshake so far, and its result with the epoch.
+    /// In controller mode: the handshake reports that have been received so far.
     partial_handshake_values: Vec<i64>,
+    /// In controller mode: the epoch and the connection's id, once the handshake is accepted.
     master_epoch_and_connection_id: Option<(u64, SlaveReplicationConnectionId)>,
     pinged_at: Option<Instant>,
     next_phy_offset: u64,
@@ -383,15 +433,18 @@ impl HaConnection {
         }
     }
 
-    /// Reads a report, or else writes what is unsent. Reports are few, so they never keep data back.
+    /// Reads reports, or else writes unsent data. Reports are rare, so they cannot starve the
+    /// writes.
     fn poll_transfer(
         &mut self,
         cx: &mut Context<'_>,
         input: &mut [u8],
     ) -> Poll<io::Result<HaSocketIoOutcome>> {
-        let mut read = ReadBuf::new(input);
-        if let Poll::Ready(done) = Pin::new(&mut self.stream).poll_read(cx, &mut read) {
-            return Poll::Ready(done.map(|()| HaSocketIoOutcome::Received(read.filled().len())));
+        let mut read_buffer = ReadBuf::new(input);
+        if let Poll::Ready(result) = Pin::new(&mut self.stream).poll_read(cx, &mut read_buffer) {
+            return Poll::Ready(
+                result.map(|()| HaSocketIoOutcome::Received(read_buffer.filled().len())),
+            );
         }
         if self.send_buffer_sent_bytes == self.send_buffer.len() {
             return Poll::Pending;
@@ -406,12 +459,13 @@ impl HaConnection {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends new data if the task waits for it. Returns false if the task has to be woken. It then
-    /// registers its own waker, and meets any error itself.
+    /// Sends new data if the connection's task is waiting for it. Returns false if the task must be
+    /// woken; the task then registers its own waker and handles any error.
     fn try_send(&mut self) -> bool {
         if !self.is_waiting_for_data {
             return true;
         }
+
         if self.may_fill() {
             let cx = &mut Context::from_waker(Waker::noop());
             let is_sent = self.fill_from_memory().is_ok_and(|has_filled| has_filled)
@@ -424,10 +478,12 @@ impl HaConnection {
                 return false;
             }
         }
+
         self.is_idle() && !self.may_fill()
     }
 
-    /// Whether the stream has begun, and only the end of the log keeps it from going on.
+    /// Whether the stream has begun and can accept more data: the send buffer is drained and disk
+    /// reads are not paused.
     fn is_idle(&self) -> bool {
         self.replica.is_some()
             && self.send_buffer_sent_bytes == self.send_buffer.len()
@@ -438,41 +494,47 @@ impl HaConnection {
         self.is_idle() && self.ha_context.broker.store.written_offset() > self.next_phy_offset
     }
 
-    /// Handles reports of the slave. The first one says where the stream begins; each says how much
-    /// the slave has.
+    /// Handles offset reports of the slave. The first report says where the stream begins, and
+    /// every report says how much of the log the slave has.
     fn handle_reports(&mut self, bytes: &[u8]) -> Result<(), HaSlaveDisconnectReason> {
-        let mut first = None;
-        let mut last = None;
+        let mut first_report = None;
+        let mut last_report = None;
         self.reports.feed(bytes, |report| {
-            first.get_or_insert(report);
-            last = Some(report);
+            first_report.get_or_insert(report);
+            last_report = Some(report);
         });
         self.last_read_at = Instant::now();
-        let (Some(first), Some(last)) = (first, last) else {
+        let (Some(first_report), Some(last_report)) = (first_report, last_report) else {
             return Ok(());
         };
+
         let now_ms = self.ha_context.broker.node.clock.now_ms();
-        let begun = self.replica.is_some();
+        let was_streaming = self.replica.is_some();
         let written = self.ha_context.broker.store.written_offset();
         let replica = match &self.replica {
             Some(replica) => replica,
             None => {
                 self.next_phy_offset =
-                    self.begin(HaStreamStartPosition::from_report(first), written)?;
+                    self.start_position(HaStreamStartPosition::from_report(first_report), written)?;
                 // A stock slave with an empty log has nothing, wherever its stream begins.
-                let has = u64::try_from(first).unwrap_or(!first as u64);
-                self.add_replica(has)
+                let slave_offset = u64::try_from(first_report).unwrap_or(!first_report as u64);
+                self.add_replica(slave_offset)
             }
         };
-        if begun || last != first {
-            let Some(acked) = u64::try_from(last).ok().filter(|acked| *acked <= written) else {
+
+        if was_streaming || last_report != first_report {
+            let Some(acked) = u64::try_from(last_report)
+                .ok()
+                .filter(|acked| *acked <= written)
+            else {
                 return Err(HaSlaveDisconnectReason::ReportOutOfRange {
-                    position: last,
+                    position: last_report,
                     written,
                 });
             };
             replica.acked_offset.store(acked, Ordering::Release);
         }
+
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
         release_acks(&self.ha_context);
         Ok(())
@@ -487,32 +549,36 @@ impl HaConnection {
                 .map(|(_, connection)| connection.replica_id),
             ..SlaveReplica::new(self.peer, position, now_ms)
         });
+
         replica
             .sent_offset
             .store(self.next_phy_offset, Ordering::Relaxed);
         broker.replicas.add(Arc::clone(&replica));
+
         let end = broker.store.written_offset();
         tracing::info!(peer = %self.peer, from = self.next_phy_offset, end, "a slave follows");
         self.replica.insert(replica)
     }
 
-    /// [`Self::handle_reports`] in controller mode.
+    /// Handles reports in controller mode, where they are the handshake, acknowledged positions, or
+    /// echoes of pings. See [`Self::handle_reports`] for fixed roles.
     fn handle_member_reports(
         &mut self,
         failover: &ControllerModeFailoverService,
         bytes: &[u8],
     ) -> Result<(), HaSlaveDisconnectReason> {
-        let mut position = None;
-        let mut echo = None;
+        let mut reported_position = None;
+        let mut echoed_ping = None;
         self.reports
             .feed(bytes, |report| match u64::try_from(report) {
                 _ if self.partial_handshake_values.len() < ReplicaHandshake::REPORTS => {
                     self.partial_handshake_values.push(report)
                 }
-                Ok(reported) => position = Some(reported),
-                Err(_) => echo = Some(Duration::from_millis(!report as u64)),
+                Ok(reported) => reported_position = Some(reported),
+                Err(_) => echoed_ping = Some(Duration::from_millis(!report as u64)),
             });
         self.last_read_at = Instant::now();
+
         if self.master_epoch_and_connection_id.is_none()
             && self.partial_handshake_values.len() == ReplicaHandshake::REPORTS
         {
@@ -523,18 +589,22 @@ impl HaConnection {
         else {
             return Ok(());
         };
+
         let broker = &self.ha_context.broker;
         let written = broker.store.written_offset();
         let now = failover.now();
-        let position = position.unwrap_or_else(|| replica.acked_offset.load(Ordering::Relaxed));
-        if position > self.next_phy_offset || echo.is_some_and(|sent_at| sent_at > now) {
+        let position =
+            reported_position.unwrap_or_else(|| replica.acked_offset.load(Ordering::Relaxed));
+        if position > self.next_phy_offset || echoed_ping.is_some_and(|sent_at| sent_at > now) {
             return Err(HaSlaveDisconnectReason::ReportAheadOfStream);
         }
+
         replica.acked_offset.store(position, Ordering::Release);
         let now_ms = broker.node.clock.now_ms();
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
+
         let report = |slaves: &mut SyncStateSetTracker| {
-            if let Some(sent_at) = echo {
+            if let Some(sent_at) = echoed_ping {
                 slaves.confirm_heartbeat(connection, sent_at);
             }
             slaves.report(connection, position, written, now)
@@ -542,11 +612,13 @@ impl HaConnection {
         let (is_current, _) = failover
             .with_slaves(epoch, report)
             .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
-        is_current
-            .then_some(())
-            .ok_or(HaSlaveDisconnectReason::Replaced)
+        if !is_current {
+            return Err(HaSlaveDisconnectReason::Replaced);
+        }
+        Ok(())
     }
 
+    /// Completes the handshake of a slave in controller mode, and begins its stream.
     fn accept_member(
         &mut self,
         failover: &ControllerModeFailoverService,
@@ -558,13 +630,15 @@ impl HaConnection {
         } = ReplicaHandshake::from_reports(&self.partial_handshake_values)
             .ok_or(HaSlaveDisconnectReason::ControllerModeRequired)?;
         let written = self.ha_context.broker.store.written_offset();
+
         let is_slave = failover.member().state().is_some_and(|state| {
             state.members.contains_key(&replica_id) && state.master != replica_id
         });
         if !is_slave {
-            // A new member may be known to the controller a heartbeat earlier than here.
+            // The controller may learn of a new member one heartbeat before this master does.
             return Err(HaSlaveDisconnectReason::EpochEnded);
         }
+
         self.next_phy_offset = self.check_position(max_phy_offset, written)?;
         let now = failover.now();
         let connect = |slaves: &mut SyncStateSetTracker| {
@@ -574,6 +648,7 @@ impl HaConnection {
             .with_slaves(epoch, connect)
             .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
         self.master_epoch_and_connection_id = Some((epoch, connection));
+
         self.add_replica(max_phy_offset);
         failover.refresh();
         self.heartbeat_if_due();
@@ -592,15 +667,16 @@ impl HaConnection {
         }
     }
 
-    /// The position at which the stream for this slave begins.
-    fn begin(
+    /// Returns the position at which the stream for this slave begins, if this broker's role allows
+    /// it to serve the slave.
+    fn start_position(
         &self,
         start: HaStreamStartPosition,
         written: u64,
     ) -> Result<u64, HaSlaveDisconnectReason> {
         let store = &self.ha_context.broker.store;
         let role = self.ha_context.broker.node.role.current().role;
-        let serves = match start {
+        let may_serve = match start {
             HaStreamStartPosition::Exactly(_) => {
                 role != ReplicaRole::Undecided || self.ha_context.broker.node.accepts_slaves()
             }
@@ -609,9 +685,10 @@ impl HaConnection {
             }
             HaStreamStartPosition::Member(_) => false,
         };
-        if !serves {
+        if !may_serve {
             return Err(HaSlaveDisconnectReason::WrongRole(role));
         }
+
         match start {
             HaStreamStartPosition::At(position) | HaStreamStartPosition::Exactly(position) => {
                 self.check_position(position, written)
@@ -632,18 +709,25 @@ impl HaConnection {
         })
     }
 
-    /// Fills the output with chunks. Returns false if they are not in memory.
+    /// Fills the send buffer with chunks. Returns false if they are not in memory.
     fn fill_from_memory(&mut self) -> Result<bool, HaSlaveDisconnectReason> {
         if self.next_phy_offset < self.ha_context.broker.store.oldest_in_memory() {
             return Ok(false);
         }
+
         self.begin_output();
         let broker = &self.ha_context.broker;
-        let mut out = std::mem::take(&mut self.send_buffer);
-        let from = self.next_phy_offset;
+        let mut buffer = std::mem::take(&mut self.send_buffer);
+        let start_offset = self.next_phy_offset;
         let batch = batch_size(&broker.node.config());
-        let next = chunks(&broker.store, from, batch, WRITE_FROM_MEMORY, &mut out)?;
-        self.end_output(out, next).map(|()| true)
+        let next_offset = append_chunks(
+            &broker.store,
+            start_offset,
+            batch,
+            WRITE_FROM_MEMORY,
+            &mut buffer,
+        )?;
+        self.end_output(buffer, next_offset).map(|()| true)
     }
 
     fn begin_output(&mut self) {
@@ -652,17 +736,24 @@ impl HaConnection {
         self.heartbeat_if_due();
     }
 
-    /// Makes `out`, which has the log up to `next`, the output.
-    fn end_output(&mut self, out: Vec<u8>, next: u64) -> Result<(), HaSlaveDisconnectReason> {
-        // A former master may have cut its log while it was read.
+    /// Makes `buffer`, which holds the log up to `next_offset`, the send buffer.
+    fn end_output(
+        &mut self,
+        buffer: Vec<u8>,
+        next_offset: u64,
+    ) -> Result<(), HaSlaveDisconnectReason> {
+        // A former master may have truncated its log during the read.
         self.check_epoch()?;
+
         if let Some(replica) = &self.replica {
             replica
                 .transferred_bytes
-                .fetch_add(next - self.next_phy_offset, Ordering::Relaxed);
-            replica.sent_offset.store(next, Ordering::Relaxed);
+                .fetch_add(next_offset - self.next_phy_offset, Ordering::Relaxed);
+            replica.sent_offset.store(next_offset, Ordering::Relaxed);
         }
-        (self.send_buffer, self.next_phy_offset) = (out, next);
+
+        self.send_buffer = buffer;
+        self.next_phy_offset = next_offset;
         Ok(())
     }
 
@@ -675,10 +766,11 @@ impl HaConnection {
             if let Some(confirm) = failover.confirm_mark(epoch) {
                 self.send_buffer.extend_from_slice(&encode_confirm(confirm));
             }
-            // Half of the interval, so that a tick that comes a little early sends one, too.
+
+            // Use half of the interval, so that a tick that fires slightly early also sends a ping.
             if self
                 .pinged_at
-                .is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL / 2)
+                .is_none_or(|pinged_at| pinged_at.elapsed() >= HEARTBEAT_INTERVAL / 2)
             {
                 self.pinged_at = Some(Instant::now());
                 let time_ms = failover.now().as_millis() as u64;
@@ -686,40 +778,45 @@ impl HaConnection {
             }
             return;
         }
-        let after = milliseconds(
+
+        let heartbeat_interval = milliseconds(
             self.ha_context
                 .broker
                 .node
                 .config()
                 .ha_send_heartbeat_interval,
         );
-        if self.last_write_at.elapsed() >= after {
+        if self.last_write_at.elapsed() >= heartbeat_interval {
             self.send_buffer
                 .extend_from_slice(&encode_header(self.next_phy_offset, 0));
         }
     }
 
+    /// Does the periodic work: detects a silent slave, sends heartbeats and samples the throughput.
     fn tick(&mut self) -> Result<(), HaSlaveDisconnectReason> {
         self.check_epoch()?;
-        let limit = milliseconds(
+
+        let idle_timeout = milliseconds(
             self.ha_context
                 .broker
                 .node
                 .config()
                 .ha_housekeeping_interval,
         );
-        if self.last_read_at.elapsed() > limit {
-            return Err(HaSlaveDisconnectReason::IdleTimeout(limit));
+        if self.last_read_at.elapsed() > idle_timeout {
+            return Err(HaSlaveDisconnectReason::IdleTimeout(idle_timeout));
         }
+
         if self.replica.is_some() && self.send_buffer_sent_bytes == self.send_buffer.len() {
             self.begin_output();
         }
-        let since = self.rate_sampled_at.elapsed();
+
+        let sample_age = self.rate_sampled_at.elapsed();
         if let Some(replica) = &self.replica
-            && since >= Duration::from_secs(1)
+            && sample_age >= Duration::from_secs(1)
         {
             let total = replica.transferred_bytes.load(Ordering::Relaxed);
-            let rate = (total - self.bytes_since_rate_sample) as f64 / since.as_secs_f64();
+            let rate = (total - self.bytes_since_rate_sample) as f64 / sample_age.as_secs_f64();
             replica
                 .bytes_per_second
                 .store(rate as u64, Ordering::Relaxed);
@@ -738,25 +835,26 @@ fn milliseconds(value: i32) -> Duration {
     Duration::from_millis(u64::try_from(value).unwrap_or(0))
 }
 
-/// Appends chunks of at most `batch` bytes from `next` on, up to about `limit` bytes. Returns the
-/// position behind them.
-fn chunks(
+/// Appends chunks of at most `batch` bytes to `out`, starting at `offset`, until `out` holds about
+/// `limit` bytes. Returns the position after the last chunk.
+fn append_chunks(
     store: &store::MessageStore,
-    mut next: u64,
+    mut offset: u64,
     batch: usize,
     limit: usize,
     out: &mut Vec<u8>,
 ) -> Result<u64, HaSlaveDisconnectReason> {
-    while out.len() < limit && next < store.written_offset() {
-        let header = out.len();
-        out.resize(header + HEADER_BYTES, 0);
-        let size = store.read_range(next, batch, out)?;
+    while out.len() < limit && offset < store.written_offset() {
+        let header_start = out.len();
+        out.resize(header_start + HEADER_BYTES, 0);
+        let size = store.read_range(offset, batch, out)?;
         let size_field =
             u32::try_from(size).map_err(|_| HaSlaveDisconnectReason::ChunkTooLarge(size))?;
-        out[header..header + HEADER_BYTES].copy_from_slice(&encode_header(next, size_field));
-        next += size as u64;
+        out[header_start..header_start + HEADER_BYTES]
+            .copy_from_slice(&encode_header(offset, size_field));
+        offset += size as u64;
     }
-    Ok(next)
+    Ok(offset)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What a broker in controller mode says about itself and its group.
+//! The status that a broker in controller mode reports about itself and its group.
 
 use broker_core::BrokerState;
 use broker_core::node::role::ReplicaRole;
@@ -17,20 +17,26 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
     let member = election.replica();
     let report = member.last_report().clone();
     let has_controller = controller_error.is_none();
+
     let is_settled = match role {
         ReplicaRole::Master => true,
         ReplicaRole::Slave => report.activity == ReplicaActivityInEpoch::Following,
         ReplicaRole::Undecided => false,
     };
     let problem = (!is_settled).then(|| {
-        let of_link = ha_client
-            .disconnect_reason
-            .map(|why| format!("not following the master: {why}"));
+        let link_problem = if report.activity == ReplicaActivityInEpoch::Leading {
+            None
+        } else {
+            ha_client
+                .disconnect_reason
+                .map(|reason| format!("not following the master: {reason}"))
+        };
         controller_error
             .or_else(|| member.problem().map(str::to_owned))
-            .or(of_link.filter(|_| report.activity != ReplicaActivityInEpoch::Leading))
+            .or(link_problem)
             .unwrap_or_else(|| "the group is changing its master".to_owned())
     });
+
     Some(ReplicaFailoverStatus {
         report,
         state: member.state().cloned(),
@@ -57,15 +63,17 @@ pub(crate) fn epoch_cache(broker: &BrokerState) -> Option<Value> {
     let config = &broker.node.settings.raw_config;
     let end = broker.store.written_offset();
     let member = broker.controller_mode_state.get()?.replica();
-    let last = member.epochs().epoch_at(end);
-    let entries = member.epochs().ranges(end).map(|(entry, end)| {
-        let end = if entry.epoch == last {
+
+    let last_epoch = member.epochs().epoch_at(end);
+    let entries = member.epochs().ranges(end).map(|(entry, range_end)| {
+        let end_offset = if entry.epoch == last_epoch {
             i64::MAX as u64
         } else {
-            end
+            range_end
         };
-        json!({"epoch": entry.epoch, "startOffset": entry.start_offset, "endOffset": end})
+        json!({"epoch": entry.epoch, "startOffset": entry.start_offset, "endOffset": end_offset})
     });
+
     Some(json!({
         "clusterName": config.broker_cluster_name,
         "brokerName": config.broker_name,
@@ -86,6 +94,7 @@ pub(super) fn write_metrics(page: &mut MetricsPage, status: &ReplicaFailoverStat
         "1 on a master with fewer in-sync members than required",
         status.refuses_sends,
     );
+
     let Some(state) = &status.state else {
         return;
     };
@@ -94,6 +103,7 @@ pub(super) fn write_metrics(page: &mut MetricsPage, status: &ReplicaFailoverStat
         "the newest epoch that this member knows",
         state.epoch,
     );
+
     let members = state.members.keys().map(|id| {
         let is_in_sync = state.in_sync.contains(id);
         (vec![("member", id.to_string())], u64::from(is_in_sync))
@@ -103,6 +113,7 @@ pub(super) fn write_metrics(page: &mut MetricsPage, status: &ReplicaFailoverStat
         "1 when a member is in the in-sync set",
         members.collect(),
     );
+
     let reason = vec![("reason", state.election.reason.to_string())];
     page.gauges(
         "rocketmq_failover_last_election_timestamp_seconds",

@@ -1,12 +1,12 @@
-//! A slave's copies of its master's metadata, and its knowledge whether the master answers.
+//! Copies the master's metadata to a slave, and tracks whether the master is reachable.
 //!
-//! A master of ours logs its state ([`broker_core::state_log`]), and the slave asks it only for its
-//! users. Other masters are polled, as by upstream's `SlaveSynchronize`: for topics (21), groups
-//! (201), consumer offsets (43), delay offsets (45), timers (60) and request modes (402). They are
-//! asked for topics at once when the log contains a message of an unknown topic.
+//! A RocketCluster master logs its state ([`broker_core::state_log`]), so the slave asks it only
+//! for its users. Other masters are polled, as upstream's `SlaveSynchronize` does: for topics (21),
+//! groups (201), consumer offsets (43), delay offsets (45), timers (60) and request modes (402).
+//! They are asked for topics immediately when the log contains a message of an unknown topic.
 //!
-//! This has a thread of its own, separate from replication. All requests use one connection to the
-//! master's main port; when it closes, the slave knows at once that its master is gone.
+//! The copying runs on its own thread, separate from replication. All requests use one connection
+//! to the master's main port; when it closes, the slave knows immediately that its master is gone.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -48,20 +48,20 @@ pub(crate) const STATE_LOG_POSITION: &str = "stateLogPosition";
 /// The ext field with [`SlaveOffsetCommit::replaced_master_offset`].
 pub(crate) const BASE_OFFSET: &str = "baseOffset";
 
-/// A field of the response to request 45 that upstream does not know: all messages that count as
-/// delivered lie below this position of the log.
+/// A field of the response to request 45 that upstream does not know: a log position below which
+/// all delayed messages lie that the response marks as delivered.
 pub(crate) const DELIVERED_BELOW: &str = "deliveredBelow";
 
-/// Asks one of our masters for its users, with a code that upstream does not use.
+/// The request code that asks a RocketCluster master for its users. Upstream does not use it.
 pub(crate) const ALL_USERS: i32 = 21_004;
-/// Fields of this request: the version that the slave has, and the name behind which the response
-/// begins.
+/// A field of the [`ALL_USERS`] request: the version of the user table that the slave has.
 pub(crate) const KNOWN_VERSION: &str = "knownVersion";
+/// A field of the [`ALL_USERS`] request: the user name after which the response begins.
 pub(crate) const USERS_AFTER: &str = "usersAfter";
 
-/// Limit for one response of the master.
+/// Timeout for one request to the master.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Topics and groups rarely change and their metadata is large, so only each third round asks for
+/// Topics and groups rarely change and their metadata is large, so only every third round asks for
 /// them.
 const METADATA_SYNC_ROUNDS: u32 = 3;
 /// Pause before the master is asked for unknown topics, so that many new topics cause only one
@@ -70,16 +70,17 @@ const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_millis(50);
 /// A slave with messages waits this long for the comparison of its log with the master's before it
 /// copies metadata.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limit of the wait of a starting master for the offsets of its slaves.
+/// How long a starting master waits for the offsets of its slaves.
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
 const COMPARISON_PAUSE: Duration = Duration::from_millis(10);
-/// How long a round waits until this log has what the master's had at its beginning.
+/// How long a round waits for this log to reach the position that the master's log had when the
+/// round began.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval in which a slave asks for the release of its oldest file.
+/// Interval at which a slave asks its master to release the slave's oldest log file.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many failed rounds the slave asks the name servers again for its master.
 const FAILURES_BEFORE_LOOKUP: u32 = 3;
-/// Limit of offsets that are sent to the master in one round; the rest follows in the next round.
+/// Maximum number of offsets that are sent to the master in one round; the rest follow in the next.
 const MAX_OWN_COMMITS: usize = 500;
 /// The responses of a broker without timers or request modes. 4.9 does not know their requests, and
 /// 5.x answers SYSTEM_ERROR if it has nothing to return.
@@ -113,7 +114,7 @@ pub(super) enum MetadataSyncError {
     NotSaved,
 }
 
-/// Starts the thread, which copies while the broker is a slave. `stop` ends it.
+/// Starts the thread that copies metadata while the broker is a slave. Cancelling `stop` ends it.
 pub(crate) fn start(
     broker: &Arc<BrokerState>,
     stop: CancellationToken,
@@ -131,40 +132,47 @@ pub(crate) fn start(
     })
 }
 
-/// Lets a slave ask its master to copy what still waits in this file. Returns whether the file may
-/// be deleted without these copies: the master has them, and the disk is too full to take them.
+/// On a slave: schedules a request that the master copies the messages still waiting in this log
+/// file. Returns whether the file may be deleted without these copies, which is the case if the
+/// master has them and the local disk is too full to replicate them.
 pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     if broker.node.is_master() {
         return false;
     }
+
     let store = &broker.store;
     let state = &broker.metadata_sync;
     let largest_append = || store.config().max_message_size + super::slave::READ_BUFFER_BYTES;
-    let room = store.check_writable(AppendPriorityOnFullDisk::Essential, largest_append);
+    let writability = store.check_writable(AppendPriorityOnFullDisk::Essential, largest_append);
     let is_released = file.end <= state.deletable_below_phy_offset.swap(0, Ordering::AcqRel);
-    if is_released && room.is_err() {
+
+    if is_released && writability.is_err() {
         tracing::warn!(
             "the disk is full, so a file with waiting messages is deleted: this broker lacks them until it has caught up"
         );
         return true;
     }
+
     *state.retention_blocked_range.lock() = Some(file);
     false
 }
 
-/// Sends these requests, also for a member that has no role yet because it cannot copy anything.
+/// Sends the master the requests that [`request_release`] schedules. This also runs on a member
+/// that has no role yet because it cannot copy anything.
 async fn send_release_requests(broker: &BrokerState) {
     let state = &broker.metadata_sync;
     let client = broker.node.client();
     loop {
         tokio::time::sleep(RELEASE_INTERVAL).await;
-        let blocked = state.retention_blocked_range.lock().clone();
-        let blocked = blocked.filter(|file| file.start == broker.store.min_phy_offset());
+
+        let blocked_range = state.retention_blocked_range.lock().clone();
+        let blocked = blocked_range.filter(|file| file.start == broker.store.min_phy_offset());
         let role = broker.node.role.current();
-        let Some((file, master)) = blocked.zip(role.master.address.as_ref()) else {
+        let Some((file, registered_address)) = blocked.zip(role.master.address.as_ref()) else {
             continue;
         };
-        let master = peer::main_address(&client, broker, master).await;
+
+        let master = peer::main_address(&client, broker, registered_address).await;
         let request = RemotingCommand::request(peer::HA_RELEASE_FILE).json_body(&file);
         if let Ok(Some(info)) = peer::fetch_peer_info(&client, &master).await
             && info.check_group(broker, &master).is_ok()
@@ -178,19 +186,19 @@ async fn send_release_requests(broker: &BrokerState) {
     }
 }
 
+/// Copies the master's metadata to this slave, in rounds.
 struct SlaveSynchronizer {
-    /// A copy that is filling has caught up at this position.
+    /// The log position at which the initial copy counts as complete.
     initial_sync_end_phy_offset: Option<u64>,
     broker: Arc<BrokerState>,
     client: RemotingClient,
     master_address: String,
-    /// The consumer offsets of the master's last response; empty after the master was away.
+    /// The consumer offsets of the master's last response; `None` after the master was unreachable.
     last_master_consumer_offsets: Option<ConsumerOffsetsByTopicAtGroup>,
-    /// Offsets of delayed messages that cannot be used yet, and the position that the log must
-    /// reach.
+    /// Delay offsets that cannot be applied yet, with the position that the log must reach first.
     pending_delay_offsets: Option<(u64, DelayOffsetSerializeWrapper)>,
-    /// Topics that the master does not know either. They are not asked for again until its table
-    /// changes or the next round.
+    /// Topics that the master does not know either. They are not requested again until the master's
+    /// table changes or the next round begins.
     topics_unknown_to_master: HashSet<Box<str>>,
     is_acl_user_sync_refused: bool,
 }
@@ -209,66 +217,69 @@ impl SlaveSynchronizer {
         }
     }
 
+    /// Follows the current master whenever this broker is a slave, until the role channel closes.
     async fn run(mut self) {
         let mut roles = self.broker.node.role.subscribe();
         loop {
             let role = Arc::clone(&roles.borrow_and_update());
-            match &role.master.address {
-                Some(master) if role.role == ReplicaRole::Slave => {
-                    let master = master.clone();
-                    let elsewhere = async {
-                        loop {
-                            if roles.changed().await.is_err() {
-                                std::future::pending::<()>().await;
-                            }
-                            let now = roles.borrow_and_update();
-                            if now.role != ReplicaRole::Slave
-                                || now.master.address.as_deref() != Some(&*master)
-                            {
-                                return;
-                            }
+            if let Some(master) = &role.master.address
+                && role.role == ReplicaRole::Slave
+            {
+                let master = master.clone();
+                let master_changed = async {
+                    loop {
+                        if roles.changed().await.is_err() {
+                            std::future::pending::<()>().await;
                         }
-                    };
-                    tokio::select! {
-                        () = self.follow(&master) => {}
-                        () = elsewhere => roles.mark_changed(),
+                        let new_role = roles.borrow_and_update();
+                        if new_role.role != ReplicaRole::Slave
+                            || new_role.master.address.as_deref() != Some(&*master)
+                        {
+                            return;
+                        }
                     }
-                    self.client.disconnect(&self.master_address);
-                    self.lost();
+                };
+                tokio::select! {
+                    () = self.follow(&master) => {}
+                    // Keep the change pending, so that the outer loop handles it at once.
+                    () = master_changed => roles.mark_changed(),
                 }
-                _ => {}
+
+                self.client.disconnect(&self.master_address);
+                self.forget_master();
             }
+
             if roles.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Copies in rounds from one master until the caller ends it. `reported` is the master's
+    /// Copies from one master in rounds, until the future is dropped. `registered_address` is the master's
     /// address according to the name servers.
-    async fn follow(&mut self, reported: &str) {
+    async fn follow(&mut self, registered_address: &str) {
         let mut round: u32 = 0;
-        let mut failed: u32 = 0;
+        let mut failure_count: u32 = 0;
         let mut log_throttle = LogThrottle::default();
+
         loop {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             if round == 0 {
                 self.master_address =
-                    peer::main_address(&self.client, &self.broker, reported).await;
+                    peer::main_address(&self.client, &self.broker, registered_address).await;
             }
+
             let master = self.master_address.clone();
-            match self
-                .round(&master, round.is_multiple_of(METADATA_SYNC_ROUNDS))
-                .await
-            {
+            let includes_tables = round.is_multiple_of(METADATA_SYNC_ROUNDS);
+            match self.round(&master, includes_tables).await {
                 Ok(()) => {
-                    if let Some(after) = log_throttle.record_success(Instant::now()) {
+                    if let Some(outage) = log_throttle.record_success(Instant::now()) {
                         tracing::info!(
                             "the master {master} answers again after {} s",
-                            after.as_secs()
+                            outage.as_secs()
                         );
                     }
-                    failed = 0;
+                    failure_count = 0;
                     round = round.wrapping_add(1);
                 }
                 Err(error) => {
@@ -277,22 +288,26 @@ impl SlaveSynchronizer {
                             "cannot copy topics, groups and offsets from the master {master}: {error}. This slave tries again every second. Check that it can reach this address, which the master registered (brokerIP1)"
                         );
                     }
-                    self.lost();
-                    failed += 1;
+
+                    self.forget_master();
+                    failure_count += 1;
                     // The master may have another address now.
-                    if failed.is_multiple_of(FAILURES_BEFORE_LOOKUP) {
+                    if failure_count.is_multiple_of(FAILURES_BEFORE_LOOKUP) {
                         self.broker.node.registrar.register_all();
                     }
                     round = 0;
                 }
             }
-            let every = self.broker.node.config().slave_sync_interval_ms;
-            let next = begun + Duration::from_millis(u64::try_from(every).unwrap_or(0));
-            self.wait_next_round(&master, next).await;
+
+            let interval_ms = self.broker.node.config().slave_sync_interval_ms;
+            let next_round_at =
+                started_at + Duration::from_millis(u64::try_from(interval_ms).unwrap_or(0));
+            self.wait_next_round(&master, next_round_at).await;
         }
     }
 
-    fn lost(&mut self) {
+    /// Resets everything that is known about the master, after it became unreachable or changed.
+    fn forget_master(&mut self) {
         self.initial_sync_end_phy_offset = None;
         self.broker.metadata_sync.set_master_connection(None);
         self.last_master_consumer_offsets = None;
@@ -300,8 +315,8 @@ impl SlaveSynchronizer {
         self.topics_unknown_to_master.clear();
     }
 
-    /// Waits for the next round. Meanwhile it copies topics at once when the log contains an
-    /// unknown one.
+    /// Waits for the next round. Meanwhile, copies topics immediately when the log contains a
+    /// message of an unknown topic.
     async fn wait_next_round(&mut self, master: &str, until: Instant) {
         let broker = Arc::clone(&self.broker);
         loop {
@@ -310,16 +325,16 @@ impl SlaveSynchronizer {
                 () = broker.metadata_sync.sync_requested.notified() => {}
             }
             tokio::time::sleep(UNKNOWN_TOPICS_INTERVAL).await;
-            if self.has_unknown() && self.unknown_topics(master).await.is_err() {
-                self.lost();
+            if self.has_unknown_topics() && self.copy_unknown_topics(master).await.is_err() {
+                self.forget_master();
                 return;
             }
         }
     }
 
-    /// Removes topics from the unknown ones that are known now, or that the master does not know
-    /// either. Returns whether any are left.
-    fn has_unknown(&self) -> bool {
+    /// Removes from the set of unknown topics those that are known by now, or that the master does
+    /// not know either. Returns whether any remain.
+    fn has_unknown_topics(&self) -> bool {
         let table = self.broker.metadata.topics.table();
         let mut unknown = self.broker.metadata_sync.unknown_topics.lock();
         unknown.retain(|topic| {
@@ -328,35 +343,41 @@ impl SlaveSynchronizer {
         !unknown.is_empty()
     }
 
-    async fn unknown_topics(&mut self, master: &str) -> Result<(), MetadataSyncError> {
-        // Topics that become unknown while the response is on its way need another request.
-        let unknown = std::mem::take(&mut *self.broker.metadata_sync.unknown_topics.lock());
+    /// Copies the master's topic table because the log contains topics that this slave lacks.
+    async fn copy_unknown_topics(&mut self, master: &str) -> Result<(), MetadataSyncError> {
+        // Topics that are reported as unknown while the request is in flight need another request.
+        let unknown_topics = std::mem::take(&mut *self.broker.metadata_sync.unknown_topics.lock());
         let log = Arc::clone(&self.broker.state_log);
         log.tick();
         if log.is_attached() {
             return Ok(());
         }
+
         let state_log_end = log.end_offset();
-        self.may_copy(master).await?;
+        self.check_master(master).await?;
         let topics = self.fetch_topics(master).await?;
         log.detach(state_log_end, || self.copy_tables(topics, None));
+
         let table = self.broker.metadata.topics.table();
-        let (known, absent): (Vec<_>, Vec<_>) =
-            unknown.into_iter().partition(|t| table.get(t).is_some());
-        if !known.is_empty() {
+        let (copied_topics, absent_topics): (Vec<_>, Vec<_>) = unknown_topics
+            .into_iter()
+            .partition(|t| table.get(t).is_some());
+        if !copied_topics.is_empty() {
             tracing::info!(
-                topics = protocol::wording::and_list(&known),
+                topics = protocol::wording::and_list(&copied_topics),
                 "found new topics in the log and copied them from the master"
             );
         }
-        self.topics_unknown_to_master.extend(absent);
+        self.topics_unknown_to_master.extend(absent_topics);
         Ok(())
     }
 
-    /// Refuses to copy from a master that is not serving yet: it may have lost its metadata, and
-    /// copies it back from this slave. Also refuses a master whose log does not fit this one.
-    /// Returns what a master of ours says about itself.
-    async fn may_copy(
+    /// Checks that this slave may copy from `master`, and returns the replication info that a
+    /// RocketCluster master reports.
+    ///
+    /// A master that is not serving yet is rejected: it may have lost its metadata, and then copies
+    /// it back from this slave. A master whose log is unrelated to this slave's is rejected too.
+    async fn check_master(
         &self,
         master: &str,
     ) -> Result<Option<PeerBrokerReplicationInfo>, MetadataSyncError> {
@@ -372,17 +393,21 @@ impl SlaveSynchronizer {
                 address: master.to_owned(),
             });
         }
+
         if broker.node.settings.raw_config.enable_dleger_commit_log {
             return Ok(info);
         }
-        let holds = broker.store.written_offset() > broker.store.min_phy_offset();
-        let until = Instant::now() + COMPARISON_TIMEOUT;
-        while holds
+
+        // Give replication time to compare the two logs.
+        let has_messages = broker.store.written_offset() > broker.store.min_phy_offset();
+        let deadline = Instant::now() + COMPARISON_TIMEOUT;
+        while has_messages
             && broker.ha_client.status().is_master_log_unrelated.is_none()
-            && Instant::now() < until
+            && Instant::now() < deadline
         {
             tokio::time::sleep(COMPARISON_PAUSE).await;
         }
+
         match broker.ha_client.status().is_master_log_unrelated {
             Some(true) => Err(MetadataSyncError::UnrelatedLogs {
                 address: master.to_owned(),
@@ -391,29 +416,40 @@ impl SlaveSynchronizer {
         }
     }
 
-    async fn round(&mut self, master: &str, tables: bool) -> Result<(), MetadataSyncError> {
+    /// Runs one round of copying. `includes_tables` says whether to include the large tables that rarely
+    /// change: users, topics, groups and request modes.
+    async fn round(
+        &mut self,
+        master: &str,
+        includes_tables: bool,
+    ) -> Result<(), MetadataSyncError> {
         let state_log_end = self.broker.state_log.end_offset();
-        let info = self.may_copy(master).await?;
-        if tables {
+        let info = self.check_master(master).await?;
+        if includes_tables {
             self.topics_unknown_to_master.clear();
-            self.users(master).await?;
+            self.copy_users(master).await?;
         }
+
         let follows_log = match info.as_ref().filter(|info| info.logs_state()) {
             Some(info) => self.follow_state_log(master, info).await?,
             None => false,
         };
         if !follows_log {
-            self.poll_state(master, state_log_end, tables).await?;
+            self.poll_state(master, state_log_end, includes_tables)
+                .await?;
         }
+
         let broker = &self.broker;
-        // A master that is still starting has not logged them yet.
-        if !broker.acting_master.is_acting() && info.as_ref().is_none_or(|info| info.broker_id == 0)
-        {
+        // A master that is still starting has not logged the offsets of escaped messages yet.
+        let is_master_serving = info.as_ref().is_none_or(|info| info.broker_id == 0);
+        if !broker.acting_master.is_acting() && is_master_serving {
             LocalOffsetsOfEscapedMessages::forget(broker);
         }
+
         let connection = self.client.connection(master).await;
         broker.metadata_sync.set_master_connection(connection.ok());
         broker.metadata_sync.record_sync(broker.node.clock.now_ms());
+
         match info {
             Some(info) if !info.is_slave() => {
                 self.end_filling(info.confirm_offset).await;
@@ -424,7 +460,8 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    /// Under load this log is always slightly behind, so the first target stays.
+    /// Ends the initial copy once this log has reached the master's confirm offset. Under load this
+    /// log always lags slightly, so the first offset that the master reported remains the target.
     async fn end_filling(&mut self, master_confirmed: u64) {
         if !self.broker.metadata_sync.is_initial_copy() {
             return;
@@ -439,11 +476,11 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Waits a moment for this log to be visible up to `position`.
+    /// Waits up to [`CATCH_UP_TIMEOUT`] for this log to be visible up to `position`.
     async fn has_caught_up(&self, position: u64) -> bool {
-        let until = Instant::now() + CATCH_UP_TIMEOUT;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while self.broker.store.confirm_offset() < position {
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return false;
             }
             tokio::time::sleep(COMPARISON_PAUSE).await;
@@ -456,23 +493,27 @@ impl SlaveSynchronizer {
         &self,
         master: &str,
     ) -> Result<Option<TopicConfigSerializeWrapper>, MetadataSyncError> {
-        let known = *self.broker.metadata.topics.table().version();
+        let local_version = *self.broker.metadata.topics.table().version();
         let admin = admin(&self.client);
-        let table = admin.changed_topic_configs(master, Some(known)).await?;
+        let table = admin
+            .changed_topic_configs(master, Some(local_version))
+            .await?;
         // A slave with an incomplete copy must not look as if it could replace its master.
         let mut topics = table.iter().flat_map(|t| t.topic_config_table.values());
         topics.try_for_each(check_attributes)?;
         Ok(table)
     }
 
-    /// The same for its groups.
+    /// The master's subscription groups, if their version differs from that of this slave.
     async fn fetch_groups(
         &self,
         master: &str,
     ) -> Result<Option<SubscriptionGroupWrapper>, MetadataSyncError> {
-        let known = self.broker.metadata.groups.data_version();
+        let local_version = self.broker.metadata.groups.data_version();
         let admin = admin(&self.client);
-        let groups = admin.changed_subscription_groups(master, Some(known)).await;
+        let groups = admin
+            .changed_subscription_groups(master, Some(local_version))
+            .await;
         Ok(groups?)
     }
 
@@ -492,15 +533,18 @@ impl SlaveSynchronizer {
         }
     }
 
-    async fn users(&mut self, master: &str) -> Result<(), MetadataSyncError> {
-        let known = self.broker.metadata.users.data_version();
-        match fetch_users(&self.broker, &self.client, master, Some(known)).await? {
+    async fn copy_users(&mut self, master: &str) -> Result<(), MetadataSyncError> {
+        let local_version = self.broker.metadata.users.data_version();
+        match fetch_users(&self.broker, &self.client, master, Some(local_version)).await? {
             AclUserSyncResponse::Same => {}
-            AclUserSyncResponse::Table(table) => {
-                self.broker.metadata.users.sync_from_master(known, table)
-            }
+            AclUserSyncResponse::Table(table) => self
+                .broker
+                .metadata
+                .users
+                .sync_from_master(local_version, table),
             AclUserSyncResponse::Withheld(reason) => {
-                if !std::mem::replace(&mut self.is_acl_user_sync_refused, true) {
+                if !self.is_acl_user_sync_refused {
+                    self.is_acl_user_sync_refused = true;
                     tracing::warn!(
                         master,
                         "users are not copied from the master: {reason}. Master and slaves need the same innerClientAuthenticationCredentials"
@@ -509,35 +553,38 @@ impl SlaveSynchronizer {
                 return Ok(());
             }
         }
+
         self.is_acl_user_sync_refused = false;
         Ok(())
     }
 
-    /// Lets the state follow from the log, like the master's, and hands back what was committed
-    /// here. Returns false if this log began behind the master's newest snapshot.
+    /// Derives the state from the replicated state log, as the master does, and sends the master
+    /// the offsets that were committed to this slave. Returns false if this log begins after the
+    /// master's newest snapshot.
     async fn follow_state_log(
         &mut self,
         master: &str,
         info: &PeerBrokerReplicationInfo,
     ) -> Result<bool, MetadataSyncError> {
         let broker = Arc::clone(&self.broker);
-        (
-            self.last_master_consumer_offsets,
-            self.pending_delay_offsets,
-        ) = (None, None);
-        // A master that is still starting has not logged what it took from this slave.
+        self.last_master_consumer_offsets = None;
+        self.pending_delay_offsets = None;
+
+        // A master that is still starting has not logged what it recovered from this slave.
         let is_starting = info.broker_id != 0;
-        if is_starting || broker.state_log.is_attached() && !broker.state_log.has_own_commits() {
+        if is_starting || (broker.state_log.is_attached() && !broker.state_log.has_own_commits()) {
             return Ok(true);
         }
-        // An older part of the log may lack what the master took from this slave, or a reset that
-        // ends a commit.
+
+        // Catch up first: an older part of the log may lack what the master recovered from this
+        // slave, or an offset reset that cancels a commit.
         if !self.has_caught_up(info.confirm_offset).await {
             return Ok(true);
         }
         if !broker.state_log.attach() {
             return Ok(false);
         }
+
         push_commits_to_master(
             &broker,
             &self.client,
@@ -548,28 +595,32 @@ impl SlaveSynchronizer {
         Ok(true)
     }
 
-    /// Copies the state from a master that does not log it. `tables`: also what rarely changes.
+    /// Copies the state from a master that does not log it. `includes_tables` says whether to include what
+    /// rarely changes: topics, groups and request modes.
     async fn poll_state(
         &mut self,
         master: &str,
         state_log_end: i64,
-        tables: bool,
+        includes_tables: bool,
     ) -> Result<(), MetadataSyncError> {
         let broker = Arc::clone(&self.broker);
+
+        // Fetch everything first, so that the state is applied in one step.
         let mut topics = None;
         let mut groups = None;
-        if tables {
+        if includes_tables {
             topics = self.fetch_topics(master).await?;
             groups = self.fetch_groups(master).await?;
         }
-        let offsets = offsets_of(&self.client, master).await?.table;
-        let delays = delays_of(&self.client, master).await?;
+        let offsets = fetch_consumer_offsets(&self.client, master).await?.table;
+        let delays = fetch_delay_offsets(&self.client, master).await?;
         let timers = fetch_timer_progress(&broker, &self.client, master, true).await?;
-        let modes = if tables {
+        let modes = if includes_tables {
             fetch_request_modes(&self.client, master).await?
         } else {
             None
         };
+
         broker.state_log.detach(state_log_end, || {
             self.copy_tables(topics, groups);
             let metadata = &broker.metadata;
@@ -585,33 +636,40 @@ impl SlaveSynchronizer {
                 metadata.request_modes.sync_from_master(modes);
             }
         });
+
         match &mut self.last_master_consumer_offsets {
-            Some(seen) => push_commits_to_master(&broker, &self.client, master, seen).await,
+            Some(master_offsets) => {
+                push_commits_to_master(&broker, &self.client, master, master_offsets).await
+            }
             None => Ok(()),
         }
     }
 
-    /// The offsets are used only when the log of this slave contains the delivered messages.
-    /// Otherwise these would be lost together with the master.
+    /// Applies the master's delay offsets, but only once this slave's log contains the delivered
+    /// messages. Otherwise those messages would be lost together with the master.
     fn copy_delays(&mut self, remote: Option<(u64, DelayOffsetSerializeWrapper)>) {
         let confirmed = self.broker.store.confirm_offset();
-        let holds = |delays: &(u64, _)| delays.0 <= confirmed;
-        if let Some((_, body)) = self.pending_delay_offsets.take_if(|delays| holds(delays)) {
+        let is_replicated = |delays: &(u64, _)| delays.0 <= confirmed;
+        if let Some((_, body)) = self
+            .pending_delay_offsets
+            .take_if(|delays| is_replicated(delays))
+        {
             self.broker.schedule.sync_from_master(body);
         }
+
         match remote {
-            Some(remote) if holds(&remote) => {
+            Some(remote) if is_replicated(&remote) => {
                 self.pending_delay_offsets = None;
                 self.broker.schedule.sync_from_master(remote.1);
             }
-            // Under load this log is always slightly behind, so an older response is kept until it
-            // can be used.
+            // Under load this log always lags slightly, so an older response is kept until it can
+            // be applied.
             remote => self.pending_delay_offsets = self.pending_delay_offsets.take().or(remote),
         }
     }
 }
 
-/// One round of a simulated slave.
+/// Runs one round for a simulated slave.
 #[cfg(test)]
 pub(super) async fn step(node: &super::HaContext, master: &str) -> Result<(), MetadataSyncError> {
     let mut synchronizer = SlaveSynchronizer {
@@ -621,14 +679,14 @@ pub(super) async fn step(node: &super::HaContext, master: &str) -> Result<(), Me
     synchronizer.round(master, true).await
 }
 
-/// Sends the master the offsets that consumers committed to this slave while the master was away,
-/// with the request that consumers use (15). A master of ours has already asked for them before it
-/// served; a stock master does not ask.
+/// Sends the master the offsets that consumers committed to this slave while the master was
+/// unreachable, with the request that consumers use (15). A RocketCluster master has already
+/// fetched them before it began to serve; a stock master does not fetch them.
 async fn push_commits_to_master(
     broker: &BrokerState,
     client: &RemotingClient,
     master: &str,
-    seen: &mut ConsumerOffsetsByTopicAtGroup,
+    master_offsets: &mut ConsumerOffsetsByTopicAtGroup,
 ) -> Result<(), MetadataSyncError> {
     let position = broker.state_log.read_phy_offset().to_string();
     for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
@@ -639,6 +697,7 @@ async fn push_commits_to_master(
             offset,
             replaced_master_offset,
         } = commit;
+
         // This metadata is a copy of the master's, and the master refuses offsets of unknown topics
         // and groups.
         if broker.metadata.groups.find(&group).is_none()
@@ -646,6 +705,7 @@ async fn push_commits_to_master(
         {
             continue;
         }
+
         let request = RemotingCommand::request(request_code::UPDATE_CONSUMER_OFFSET)
             .for_physical_queue()
             .with_ext("consumerGroup", &group)
@@ -654,8 +714,11 @@ async fn push_commits_to_master(
             .with_ext("commitOffset", offset.to_string())
             .with_ext(BASE_OFFSET, replaced_master_offset.to_string())
             .with_ext(STATE_LOG_POSITION, &position);
-        let response = client.invoke(master, request, CALL_TIMEOUT).await;
-        let response = response.map_err(PeerBrokerRequestError::Invoke)?;
+        let response = client
+            .invoke(master, request, CALL_TIMEOUT)
+            .await
+            .map_err(PeerBrokerRequestError::Invoke)?;
+
         if response.code == response_code::SUCCESS {
             tracing::info!(
                 group,
@@ -666,7 +729,9 @@ async fn push_commits_to_master(
             );
             // The master's next response then contains nothing new for this queue, and does not
             // overwrite later commits to this slave.
-            let queues = seen.entry(format!("{topic}@{group}")).or_default();
+            let queues = master_offsets
+                .entry(format!("{topic}@{group}"))
+                .or_default();
             queues.insert(queue_id, offset);
         } else {
             tracing::debug!(
@@ -688,19 +753,19 @@ struct SlaveConsumeAndDelayProgress {
     timers: Result<Option<PeerBrokerTimerProgress>, MetadataSyncError>,
 }
 
-/// Asks all of these slaves at the same time, and takes over their escaped messages.
+/// Fetches the progress of all `slaves` concurrently, and takes over their escaped messages.
 async fn fetch_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
 ) -> Vec<SlaveConsumeAndDelayProgress> {
-    let mut asked = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for slave in slaves {
         let broker = Arc::clone(broker);
         let client = client.clone();
         let slave_address = slave.clone();
-        runtime::task::spawn_in(&mut asked, async move {
-            let both = async {
+        runtime::task::spawn_in(&mut tasks, async move {
+            let fetch = async {
                 let info = match peer::fetch_peer_info(&client, &slave_address).await {
                     Ok(info) => info,
                     Err(error) => return (Err(error.into()), Ok(None), Ok(None)),
@@ -708,15 +773,22 @@ async fn fetch_progress(
                 if let Some(info) = &info {
                     info.escaped.apply(&broker);
                 }
-                let offsets = offsets_of(&client, &slave_address).await;
+
+                let offsets = fetch_consumer_offsets(&client, &slave_address).await;
                 if broker.state_log.is_attached() && info.is_some_and(|info| info.logs_state()) {
-                    // It has not acted for the master, so it knows no more than the log.
+                    // The slave has not acted as master, so it knows no more than the log.
                     return (offsets, Ok(None), Ok(None));
                 }
+
                 let timers = fetch_timer_progress(&broker, &client, &slave_address, false).await;
-                (offsets, delays_of(&client, &slave_address).await, timers)
+                (
+                    offsets,
+                    fetch_delay_offsets(&client, &slave_address).await,
+                    timers,
+                )
             };
-            let (offsets, delay_offsets, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, both)
+
+            let (offsets, delay_offsets, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, fetch)
                 .await
                 .unwrap_or((Err(MetadataSyncError::Timeout), Ok(None), Ok(None)));
             SlaveConsumeAndDelayProgress {
@@ -727,8 +799,9 @@ async fn fetch_progress(
             }
         });
     }
+
     let mut responses = Vec::new();
-    while let Some(response) = asked.join_next().await {
+    while let Some(response) = tasks.join_next().await {
         responses.extend(response.ok());
     }
     responses
@@ -743,6 +816,7 @@ pub(crate) async fn recover_offsets(
     slaves: &[String],
 ) {
     broker.state_log.tick();
+
     let mut tables = Vec::new();
     for response in fetch_progress(broker, client, slaves).await {
         let SlaveConsumeAndDelayProgress {
@@ -758,6 +832,7 @@ pub(crate) async fn recover_offsets(
                 tracing::warn!(slave, %error, "a slave did not return its timer checkpoint")
             }
         }
+
         match offsets {
             Ok(offsets) => tables.push(offsets),
             Err(error) => tracing::warn!(
@@ -766,6 +841,7 @@ pub(crate) async fn recover_offsets(
                 "a slave did not return its consumer offsets; serving without them"
             ),
         }
+
         match delay_offsets {
             Ok(Some((_, delays))) => broker.schedule.recover_from_slave(delays),
             Ok(None) => {}
@@ -776,6 +852,7 @@ pub(crate) async fn recover_offsets(
             ),
         }
     }
+
     if !tables.is_empty() {
         merge_offsets(broker, tables);
         broker
@@ -785,26 +862,29 @@ pub(crate) async fn recover_offsets(
     }
 }
 
-/// Takes the consumer offsets of slaves. If one of them has moved the offset of the half messages,
-/// it has sent the open ones to another master. A slave that has missed a deletion or a reset sends
-/// its consumers' offsets when it has caught up.
+/// Merges the consumer offsets of slaves into this master's.
+///
+/// A slave that has advanced the offset of the half messages has sent the open ones to another
+/// master. Of a slave that has missed a deletion or a reset, only that offset is used; it sends its
+/// consumers' offsets once it has caught up.
 fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
     let half_key = format!("{TRANS_HALF_TOPIC}@{TRANSACTION_GROUP}");
-    let usable = |mut slave: PeerConsumerOffsets| {
+    let usable_offsets = |mut slave: PeerConsumerOffsets| {
         let position = slave.state_log_position;
         if position.is_some_and(|position| broker.state_log.is_stale(position)) {
             slave.table.offset_table.retain(|key, _| *key == half_key);
         }
         slave.table
     };
-    let tables: Vec<_> = slaves.into_iter().map(usable).collect();
+    let tables: Vec<_> = slaves.into_iter().map(usable_offsets).collect();
+
     let offsets = &broker.metadata.offsets;
-    let half = || offsets.query(TRANSACTION_GROUP, TRANS_HALF_TOPIC, 0);
-    let before = half().unwrap_or(0);
+    let half_offset = || offsets.query(TRANSACTION_GROUP, TRANS_HALF_TOPIC, 0);
+    let old_offset = half_offset().unwrap_or(0);
     offsets.recover_from_slaves(&tables, broker.state_log.is_attached());
-    let after = half().unwrap_or(0);
-    if after > before {
-        broker.half_messages.record_escaped(before..after);
+    let new_offset = half_offset().unwrap_or(0);
+    if new_offset > old_offset {
+        broker.half_messages.record_escaped(old_offset..new_offset);
     }
 }
 
@@ -815,11 +895,12 @@ pub(crate) async fn merge_slave_progress(
     client: &RemotingClient,
     slaves: &[String],
 ) {
-    // What this slave delivers from now on is in no log.
+    // From now on, this slave's deliveries are not recorded in any log.
     broker
         .state_log
         .detach(broker.state_log.end_offset(), || {});
-    let with_same_log = slaves.iter().map(|slave| async move {
+
+    let comparisons = slaves.iter().map(|slave| async move {
         match compare_with_slave(broker, client, slave).await {
             Ok(SlaveLogComparisonResult::Stock | SlaveLogComparisonResult::Matching(_)) => {
                 Some(slave.clone())
@@ -831,52 +912,60 @@ pub(crate) async fn merge_slave_progress(
             }
         }
     });
-    let slaves = Vec::from_iter(join_all(with_same_log).await.into_iter().flatten());
-    for response in fetch_progress(broker, client, &slaves).await {
+    let matching_slaves = Vec::from_iter(join_all(comparisons).await.into_iter().flatten());
+
+    for response in fetch_progress(broker, client, &matching_slaves).await {
         if let Ok(Some(timers)) = response.timers {
             broker.timers.apply_peer_progress(timers);
         }
         if let Ok(Some((_, delays))) = response.delay_offsets {
             broker.schedule.recover_from_slave(delays);
         }
-        let Ok(offsets) = response.offsets.map(|offsets| offsets.table) else {
+        if let Ok(offsets) = response.offsets {
+            merge_slave_commits(broker, offsets.table);
+        }
+    }
+}
+
+/// Applies the offsets that consumers committed to another slave, where they are ahead of the local
+/// ones. No other offset of that slave can be newer than this slave's.
+fn merge_slave_commits(broker: &BrokerState, peer_offsets: ConsumerOffsetSerializeWrapper) {
+    let local_offsets = &broker.metadata.offsets;
+    for (key, queues) in peer_offsets.slave_commit_table.unwrap_or_default() {
+        let Some((topic, group)) = split_key(&key) else {
             continue;
         };
-        // Only these offsets may be newer than those of this slave.
-        for (key, queues) in offsets.slave_commit_table.unwrap_or_default() {
-            let Some((topic, group)) = split_key(&key) else {
-                continue;
-            };
-            for queue in queues.keys() {
-                let remote = offsets
-                    .offset_table
-                    .get(&key)
-                    .and_then(|all| all.get(queue));
-                let own = broker.metadata.offsets.query(group, topic, *queue);
-                if let Some(remote) = remote.filter(|remote| own.is_none_or(|own| own < **remote)) {
-                    broker
-                        .metadata
-                        .offsets
-                        .commit(group, topic, *queue, *remote);
-                }
+
+        for queue_id in queues.keys() {
+            let peer_offset = peer_offsets
+                .offset_table
+                .get(&key)
+                .and_then(|offsets| offsets.get(queue_id));
+            let local_offset = local_offsets.query(group, topic, *queue_id);
+            if let Some(&peer_offset) = peer_offset
+                && local_offset.is_none_or(|offset| offset < peer_offset)
+            {
+                local_offsets.commit(group, topic, *queue_id, peer_offset);
             }
         }
     }
 }
 
-/// Copies the metadata of a slave back to a master that may have lost it. It is on disk when
-/// this returns. `whole`: the master's volume was lost.
+/// Copies the metadata of a slave back to a master that may have lost it. The metadata is on disk
+/// when this returns. `is_volume_lost` says whether the master's volume was lost.
 pub(super) async fn recover_metadata(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
     (slave, info): (&str, &PeerBrokerReplicationInfo),
-    whole: bool,
+    is_volume_lost: bool,
 ) -> Result<(), MetadataSyncError> {
     let log = &broker.state_log;
     let metadata = &broker.metadata;
-    let offsets = offsets_of(client, slave).await?;
-    let delays = delays_of(client, slave).await?;
+
+    let offsets = fetch_consumer_offsets(client, slave).await?;
+    let delays = fetch_delay_offsets(client, slave).await?;
     let modes = fetch_request_modes(client, slave).await?;
+
     match fetch_users(broker, client, slave, None).await? {
         AclUserSyncResponse::Table(users) => {
             metadata.users.replace_if_newer(users);
@@ -886,22 +975,27 @@ pub(super) async fn recover_metadata(
             tracing::warn!(slave, "users are not copied back from the slave: {reason}");
         }
     }
+
     log.tick();
-    if whole && !info.logs_state() {
+    if is_volume_lost && !info.logs_state() {
         // The state records in the slave's log are older than its tables.
         log.detach(log.end_offset(), || {});
     }
     if !log.is_attached() {
         let topics = admin(client).topic_configs(slave).await?;
         let groups = admin(client).subscription_groups(slave).await?;
-        let version = topics.data_version;
-        let topics = topics.topic_config_table;
-        metadata.topics.recover_from_slave(version, topics, whole);
-        metadata.groups.recover_from_slave(groups, whole);
+        metadata.topics.recover_from_slave(
+            topics.data_version,
+            topics.topic_config_table,
+            is_volume_lost,
+        );
+        metadata.groups.recover_from_slave(groups, is_volume_lost);
     }
+
     merge_offsets(broker, vec![offsets]);
-    // A slave that has not acted for the master knows no more than the log, and its progress may
-    // be from a part that it has cut off.
+
+    // A slave that has not acted as master knows no more than the log, and its progress may refer
+    // to a part of the log that it has truncated.
     if !(log.is_attached() && info.logs_state()) {
         if let Some((_, delays)) = delays {
             broker.schedule.recover_from_slave(delays);
@@ -910,16 +1004,21 @@ pub(super) async fn recover_metadata(
             broker.timers.apply_peer_progress(timers);
         }
     }
-    if let Some(modes) = modes.filter(|_| whole && !broker.state_log.is_attached()) {
+    if let Some(modes) = modes
+        && is_volume_lost
+        && !broker.state_log.is_attached()
+    {
         broker.metadata.request_modes.sync_from_master(modes);
     }
+
     broker
         .metadata
         .offsets
         .persist(&broker.metadata.config_writer);
-    let saving = Arc::clone(broker);
-    let saved = runtime::task::spawn_blocking(move || saving.metadata.config_writer.flush()).await;
-    match saved {
+    let task_broker = Arc::clone(broker);
+    let flush_result =
+        runtime::task::spawn_blocking(move || task_broker.metadata.config_writer.flush()).await;
+    match flush_result {
         Ok(true) => Ok(()),
         _ => Err(MetadataSyncError::NotSaved),
     }
@@ -936,34 +1035,39 @@ struct PeerConsumerOffsets {
     state_log_position: Option<u64>,
 }
 
-async fn offsets_of(
+/// Fetches all consumer offsets of another broker, page by page.
+async fn fetch_consumer_offsets(
     client: &RemotingClient,
     address: &str,
 ) -> Result<PeerConsumerOffsets, MetadataSyncError> {
-    let mut all = ConsumerOffsetSerializeWrapper::default();
+    let mut offsets = ConsumerOffsetSerializeWrapper::default();
     let mut state_log_position = None;
-    let mut after = String::new();
+    let mut cursor = String::new();
+
     loop {
         let request = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
-            .with_ext(OFFSETS_AFTER_FIELD, after.as_str());
+            .with_ext(OFFSETS_AFTER_FIELD, cursor.as_str());
         let response = peer::call(client, address, request, CALL_TIMEOUT).await?;
-        let part: ConsumerOffsetSerializeWrapper = read(&response)?;
-        // The version of the first part counts: later parts may contain newer rows, but never older
-        // ones.
-        all.data_version = all.data_version.or(part.data_version);
+        let page: ConsumerOffsetSerializeWrapper = decode_body(&response)?;
+
+        // The version of the first page is kept: later pages may contain newer rows, but never
+        // older ones.
+        offsets.data_version = offsets.data_version.or(page.data_version);
         let position = peer::parse_number(STATE_LOG_POSITION, response.ext(STATE_LOG_POSITION))?;
         state_log_position = state_log_position.or(position);
-        all.offset_table.extend(part.offset_table);
-        if let Some(commits) = part.slave_commit_table {
-            all.slave_commit_table
+        offsets.offset_table.extend(page.offset_table);
+        if let Some(commits) = page.slave_commit_table {
+            offsets
+                .slave_commit_table
                 .get_or_insert_default()
                 .extend(commits);
         }
+
         match response.ext(OFFSETS_AFTER_FIELD) {
-            Some(last) if *last > *after => after = last.to_owned(),
+            Some(last_key) if *last_key > *cursor => cursor = last_key.to_owned(),
             _ => {
                 return Ok(PeerConsumerOffsets {
-                    table: all,
+                    table: offsets,
                     state_log_position,
                 });
             }
@@ -971,7 +1075,8 @@ async fn offsets_of(
     }
 }
 
-async fn delays_of(
+/// Fetches the delay offsets of another broker, with its [`DELIVERED_BELOW`] position.
+async fn fetch_delay_offsets(
     client: &RemotingClient,
     address: &str,
 ) -> Result<Option<(u64, DelayOffsetSerializeWrapper)>, MetadataSyncError> {
@@ -983,8 +1088,11 @@ async fn delays_of(
         return Ok(None);
     }
     // A stock broker does not send this field.
-    let below = peer::parse_number(DELIVERED_BELOW, response.ext(DELIVERED_BELOW))?;
-    Ok(Some((below.unwrap_or(0), read(&response)?)))
+    let delivered_below = peer::parse_number(DELIVERED_BELOW, response.ext(DELIVERED_BELOW))?;
+    Ok(Some((
+        delivered_below.unwrap_or(0),
+        decode_body(&response)?,
+    )))
 }
 
 /// Asks a broker for the progress of timer messages (60). A 4.9 broker does not know this request,
@@ -1007,39 +1115,44 @@ async fn fetch_timer_progress(
 
 /// What a broker answers when it is asked for its users.
 enum AclUserSyncResponse {
-    /// They have not changed, or there is no user for the request.
+    /// The users have not changed, this broker has no credentials to ask with, or the other broker
+    /// is a stock broker.
     Same,
     Table(AclUserTableSnapshot),
-    /// The broker does not give them to this one.
+    /// The other broker refuses to share its users, for this reason.
     Withheld(String),
 }
 
-/// Asks a broker for its users. They have passwords, so this needs a super user. `known`: the
-/// version that this broker has.
+/// Asks a broker for its users. They include passwords, so the request needs a super user. `local_version`
+/// is the version that this broker has.
 async fn fetch_users(
     broker: &BrokerState,
     client: &RemotingClient,
     address: &str,
-    known: Option<DataVersion>,
+    local_version: Option<DataVersion>,
 ) -> Result<AclUserSyncResponse, MetadataSyncError> {
     if broker.node.settings.inner_client_credentials.is_none() {
         return Ok(AclUserSyncResponse::Same);
     }
-    let known = known.and_then(|known| serde_json::to_string(&known).ok());
+
+    let version_json = local_version.and_then(|version| serde_json::to_string(&version).ok());
     let mut table = AclUserTableSnapshot::default();
-    let mut after = String::new();
+    let mut cursor = String::new();
+
     loop {
         let request = RemotingCommand::request(ALL_USERS)
-            .with_ext(KNOWN_VERSION, known.as_deref().unwrap_or_default())
-            .with_ext(USERS_AFTER, after.as_str());
-        let response = client.invoke(address, request, CALL_TIMEOUT).await;
-        let response = response.map_err(PeerBrokerRequestError::Invoke)?;
+            .with_ext(KNOWN_VERSION, version_json.as_deref().unwrap_or_default())
+            .with_ext(USERS_AFTER, cursor.as_str());
+        let response = client
+            .invoke(address, request, CALL_TIMEOUT)
+            .await
+            .map_err(PeerBrokerRequestError::Invoke)?;
         match response.code {
             response_code::SUCCESS if response.body.is_empty() => {
                 return Ok(AclUserSyncResponse::Same);
             }
             response_code::SUCCESS => {}
-            // A stock broker has its users for itself.
+            // A stock broker does not share its users.
             response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(AclUserSyncResponse::Same),
             response_code::SYSTEM_BUSY => {
                 return Err(PeerBrokerRequestError::refused(address, ALL_USERS, response).into());
@@ -1050,32 +1163,34 @@ async fn fetch_users(
                 ));
             }
         }
-        let part: AclUserTableSnapshot = read(&response)?;
-        if !after.is_empty() && part.data_version != table.data_version {
+
+        let page: AclUserTableSnapshot = decode_body(&response)?;
+        if !cursor.is_empty() && page.data_version != table.data_version {
             return Err(MetadataSyncError::UsersChanged);
         }
-        table.data_version = part.data_version;
-        table.users.extend(part.users);
+        table.data_version = page.data_version;
+        table.users.extend(page.users);
+
         match response.ext(USERS_AFTER) {
-            Some(last) if *last > *after => after = last.to_owned(),
+            Some(last_name) if *last_name > *cursor => cursor = last_name.to_owned(),
             _ => return Ok(AclUserSyncResponse::Table(table)),
         }
     }
 }
 
-/// A 4.9 broker does not know this request.
+/// Asks a broker for its message request modes (402). A 4.9 broker does not know this request.
 async fn fetch_request_modes(
     client: &RemotingClient,
     address: &str,
 ) -> Result<Option<MessageRequestModeSerializeWrapper>, MetadataSyncError> {
     let request = RemotingCommand::request(request_code::GET_ALL_MESSAGE_REQUEST_MODE);
     match peer::call_optional(client, address, request, CALL_TIMEOUT, FEATURE_ABSENT_CODES).await? {
-        Some(response) if !response.body.is_empty() => read(&response).map(Some),
+        Some(response) if !response.body.is_empty() => decode_body(&response).map(Some),
         _ => Ok(None),
     }
 }
 
-fn read<T: serde::de::DeserializeOwned>(
+fn decode_body<T: serde::de::DeserializeOwned>(
     response: &RemotingCommand,
 ) -> Result<T, MetadataSyncError> {
     Ok(json::from_slice(&response.body).map_err(PeerBrokerRequestError::Body)?)

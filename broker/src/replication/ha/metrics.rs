@@ -25,6 +25,7 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
         "1 while a master waits for slaves that may have messages which it lost",
         broker.node.catch_up_reason().is_some(),
     );
+
     let replicas = broker.replicas.slaves();
     let written = broker.store.written_offset();
     page.gauge("rocketmq_ha_slaves", "connected slaves", replicas.len());
@@ -33,34 +34,36 @@ fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
         "position up to which enough slaves have the log",
         broker.replicas.replicated_position().min(written),
     );
+
     let lag = |acked: u64| written.saturating_sub(acked);
-    let of_each = |figure: &dyn Fn(&SlaveReplica) -> u64| -> Vec<(MetricLabels, u64)> {
+    let per_slave = |value_of: &dyn Fn(&SlaveReplica) -> u64| -> Vec<(MetricLabels, u64)> {
         let row = |(index, replica): (usize, &Arc<SlaveReplica>)| {
             // The port changes with each connection, and would begin a new series.
             let host = replica.peer.ip();
-            let earlier = replicas[..index].iter().filter(|r| r.peer.ip() == host);
-            let label = match earlier.count() {
+            let same_host = replicas[..index].iter().filter(|r| r.peer.ip() == host);
+            let label = match same_host.count() {
                 0 => host.to_string(),
                 count => format!("{host} ({})", count + 1),
             };
-            (vec![("slave", label)], figure(replica))
+            (vec![("slave", label)], value_of(replica))
         };
         replicas.iter().enumerate().map(row).collect()
     };
+
     page.gauges(
         "rocketmq_ha_slave_lag_bytes",
         "bytes of the log that a slave has not acknowledged",
-        of_each(&|replica| lag(replica.acked_offset.load(Ordering::Relaxed))),
+        per_slave(&|replica| lag(replica.acked_offset.load(Ordering::Relaxed))),
     );
     page.gauges(
         "rocketmq_ha_slave_in_sync",
         "1 when a slave is in sync",
-        of_each(&|replica| u64::from(super::is_in_sync(broker, replica))),
+        per_slave(&|replica| u64::from(super::is_in_sync(broker, replica))),
     );
     page.counters(
         "rocketmq_ha_slave_transferred_bytes",
         "bytes of the log sent to a slave",
-        of_each(&|replica| replica.transferred_bytes.load(Ordering::Relaxed)),
+        per_slave(&|replica| replica.transferred_bytes.load(Ordering::Relaxed)),
     );
 }
 
@@ -71,6 +74,7 @@ fn write_link(page: &mut MetricsPage, broker: &BrokerState) {
         "1 while the slave follows its master",
         ha_client.connected,
     );
+
     let lag = broker.ha_client.lag(broker.store.written_offset());
     page.gauges(
         "rocketmq_ha_lag_bytes",
@@ -79,7 +83,8 @@ fn write_link(page: &mut MetricsPage, broker: &BrokerState) {
             .into_iter()
             .collect(),
     );
-    for (name, help, figure) in [
+
+    for (name, help, value) in [
         (
             "rocketmq_ha_received_bytes",
             "bytes of the log received from the master",
@@ -96,6 +101,6 @@ fn write_link(page: &mut MetricsPage, broker: &BrokerState) {
             ha_client.truncated_bytes,
         ),
     ] {
-        page.counter(name, help, figure);
+        page.counter(name, help, value);
     }
 }

@@ -58,8 +58,9 @@ pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsConte
     has_source
 }
 
-/// A file that exists from the decision to copy a missing log until the master serves. The queues
-/// are removed meanwhile, so a later start would take the store for a new one.
+/// The path of a marker file that exists from the decision to copy a missing log until the master
+/// serves. The consume queues are removed in that period, so without the marker a restart would
+/// mistake the store for a new one.
 fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("log-missing")
 }
@@ -81,7 +82,7 @@ pub(super) fn is_copy_required(config: &BrokerConfig) -> bool {
     marker_path(config).try_exists().unwrap_or(true)
 }
 
-/// Ends [`require_log_copy`].
+/// Removes the marker that [`require_log_copy`] created.
 pub(super) fn clear_marker(config: &BrokerConfig) {
     let _ = fs::remove_file(marker_path(config));
 }

@@ -1,8 +1,8 @@
 //! Replication of the log between a master and its slaves.
 //!
 //! * [`protocol`]: Apache's HA stream, without I/O.
-//! * `master`: sends the log to slaves. [`broker_core::replication::replicas`] notes what each
-//!   slave has and decides what counts as replicated.
+//! * `master`: sends the log to slaves. [`broker_core::replication::replicas`] tracks what each
+//!   slave has and decides what is replicated.
 //! * `slave`: copies the log of a master. [`broker_core::replication::ha_client`] is the state that
 //!   other parts may read.
 //! * `peer`, `divergence`: requests between our own brokers before a stream begins, and the search for
@@ -63,15 +63,15 @@ pub(crate) use self::missing_log::{has_log_source, require_log_copy};
 pub use self::protocol::MAX_CHUNK;
 pub(crate) use self::shutdown::drain;
 
-/// Interval of everything that depends on time: heartbeats, silent connections, sends that waited
-/// too long.
+/// Interval of all periodic work: sending heartbeats, detecting silent connections, and expiring
+/// send requests that have waited too long.
 const TICK: Duration = Duration::from_millis(100);
 
 /// State that the replication tasks share with the broker that started them.
 #[derive(Default)]
 pub struct HaService {
     growth_notifier: CommitLogGrowthNotifier,
-    /// The same for the tasks of `slave_connections`.
+    /// Wakes the tasks of `slave_connections` when there is new log data for them to send.
     send_notifier: CommitLogGrowthNotifier,
     slave_connections: Mutex<Vec<Weak<Mutex<master::HaConnection>>>>,
     /// Limit of reads from disk for slaves that are far behind.
@@ -91,6 +91,7 @@ struct CommitLogGrowthNotifier {
     grown: Notify,
 }
 
+/// Decrements the count of waiting tasks when it is dropped.
 struct CommitLogGrowthWaiterGuard<'a>(&'a AtomicUsize);
 
 impl Drop for CommitLogGrowthWaiterGuard<'_> {
@@ -101,8 +102,8 @@ impl Drop for CommitLogGrowthWaiterGuard<'_> {
 
 impl CommitLogGrowthNotifier {
     fn is_awaited(&self) -> bool {
-        // Pairs with the fence below: either the waiting task sees the new watermark, or this
-        // thread sees the waiting task.
+        // Pairs with the fence in `moved_unless`: either the waiting task sees the new watermark,
+        // or this thread sees the waiting task.
         fence(Ordering::SeqCst);
         self.waiting_task_count.load(Ordering::Relaxed) > 0
     }
@@ -113,7 +114,7 @@ impl CommitLogGrowthNotifier {
         }
     }
 
-    /// Returns at once if `ready` is true, else when the log has grown.
+    /// Returns immediately if `ready` returns true, and otherwise once the log has grown.
     async fn moved_unless(&self, ready: impl Fn() -> bool) {
         let mut moved = pin!(self.grown.notified());
         moved.as_mut().enable();
@@ -140,7 +141,7 @@ impl HaService {
         if !EventLoop::is_current() {
             self.send_notifier.raise();
         } else if self.send_notifier.is_awaited() {
-            // The caller holds locks of the store.
+            // Send from a new task, because the caller holds locks of the store.
             event_loop.spawn(async move { master::send_new_data(&self) });
         }
     }
@@ -167,10 +168,10 @@ pub enum ReplicaNotReadyReason {
     /// A master with a fixed role waits for its slaves, for this reason.
     #[error("{0}")]
     CatchingUp(String),
-    /// In controller mode: it neither leads nor follows; with the `problem` of its status.
+    /// In controller mode: the broker neither leads nor follows. Holds the `problem` of its status.
     #[error("{0}")]
     NoRole(String),
-    /// In controller mode: it follows, but could not be elected.
+    /// In controller mode: the broker follows a master, but is not electable.
     #[error("not in sync with its master yet")]
     NotInSync,
 }
@@ -180,17 +181,19 @@ pub fn ready(broker: &BrokerState) -> Result<(), ReplicaNotReadyReason> {
     if let Some(status) = member_status(broker) {
         return member_status::ready(status);
     }
+
     if broker.node.role.current().role == ReplicaRole::Slave {
-        let limit = broker.node.config().ha_ready_max_lag_bytes;
-        let limit = u64::try_from(limit).unwrap_or(0);
+        let max_lag_bytes = broker.node.config().ha_ready_max_lag_bytes;
+        let limit = u64::try_from(max_lag_bytes).unwrap_or(0);
         return Ok(broker
             .ha_client
             .ready(broker.store.written_offset(), limit)?);
     }
-    let reason = broker.node.catch_up_reason();
-    reason
-        .map(ReplicaNotReadyReason::CatchingUp)
-        .map_or(Ok(()), Err)
+
+    match broker.node.catch_up_reason() {
+        Some(reason) => Err(ReplicaNotReadyReason::CatchingUp(reason)),
+        None => Ok(()),
+    }
 }
 
 /// Whether a slave is in the in-sync set or, with fixed roles, close enough to its master.
@@ -201,6 +204,7 @@ pub(crate) fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica)
             .state()
             .is_some_and(|state| state.in_sync.contains(&id));
     }
+
     let acked = replica.acked_offset.load(Ordering::Relaxed);
     broker.store.written_offset().saturating_sub(acked)
         <= InSyncReplicaPolicy::new(&broker.node.config()).max_gap_bytes
@@ -208,10 +212,11 @@ pub(crate) fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica)
 
 /// The response to GET_BROKER_HA_STATUS (907).
 pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
-    let long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-    let end = broker.store.confirm_offset();
+    let to_long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+    let confirm_offset = broker.store.confirm_offset();
+
     let is_slave = broker.node.role.role() == ReplicaRole::Slave;
-    if is_slave || broker.controller_mode_state.get().is_some() && !broker.node.is_master() {
+    if is_slave || (broker.controller_mode_state.get().is_some() && !broker.node.is_master()) {
         let ha_client = broker.ha_client.status();
         return HARuntimeInfo {
             ha_client_runtime_info: HAClientRuntimeInfo {
@@ -219,13 +224,14 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
                 last_write_timestamp: ha_client.last_write_ms,
                 master_addr: ha_client.master_ha_address,
                 master_flush_offset: 0,
-                max_offset: long(end),
-                transferred_byte_in_second: long(ha_client.bytes_per_second),
+                max_offset: to_long(confirm_offset),
+                transferred_byte_in_second: to_long(ha_client.bytes_per_second),
             },
             master: false,
             ..HARuntimeInfo::default()
         };
     }
+
     let written = broker.store.written_offset();
     let ha_connection_info: Vec<_> = broker
         .replicas
@@ -235,21 +241,24 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
             let acked = replica.acked_offset.load(Ordering::Relaxed);
             HAConnectionRuntimeInfo {
                 addr: replica.peer.to_string(),
-                diff: long(written.saturating_sub(acked)),
+                diff: to_long(written.saturating_sub(acked)),
                 in_sync: is_in_sync(broker, replica),
-                slave_ack_offset: long(acked),
-                transfer_from_where: long(replica.sent_offset.load(Ordering::Relaxed)),
-                transferred_byte_in_second: long(replica.bytes_per_second.load(Ordering::Relaxed)),
+                slave_ack_offset: to_long(acked),
+                transfer_from_where: to_long(replica.sent_offset.load(Ordering::Relaxed)),
+                transferred_byte_in_second: to_long(
+                    replica.bytes_per_second.load(Ordering::Relaxed),
+                ),
             }
         })
         .collect();
-    let in_sync = ha_connection_info.iter().filter(|c| c.in_sync).count();
+
+    let in_sync_count = ha_connection_info.iter().filter(|c| c.in_sync).count();
     HARuntimeInfo {
         ha_client_runtime_info: HAClientRuntimeInfo::default(),
-        in_sync_slave_nums: i32::try_from(in_sync).unwrap_or(i32::MAX),
+        in_sync_slave_nums: i32::try_from(in_sync_count).unwrap_or(i32::MAX),
         ha_connection_info,
         master: true,
-        master_commit_log_max_offset: long(end),
+        master_commit_log_max_offset: to_long(confirm_offset),
     }
 }
 
@@ -262,7 +271,8 @@ pub(crate) fn initial_role(
     let mut role = ReplicaRoleAndMasterInfo::configured(config);
     let has_elections = config.enable_controller_mode || config.enable_dleger_commit_log;
     if role.role == ReplicaRole::Slave && !has_elections {
-        // A person may promote this slave, which never knows whether it has its master's whole log.
+        // An administrator may promote this slave, which cannot know whether it has its master's
+        // whole log.
         store.mark_lost_tail();
     }
     if catch_up::is_needed(config, &role) {
@@ -290,12 +300,14 @@ impl HaListener {
             (0, _) => main_port.saturating_add(1),
             (port, _) => port,
         };
+
         if config.enable_dleger_commit_log {
             return Ok(Self {
                 listener: None,
                 port,
             });
         }
+
         let address = SocketAddr::new(settings.bind_address, port);
         let (listener, bound) =
             remoting::listen::bind(address).map_err(|error| (address, error))?;
@@ -335,8 +347,9 @@ pub(crate) fn start(
     let Some(listener) = listener.listener else {
         return Ok(());
     };
+
     let runtime = runtime::task::current_thread_runtime()?;
-    let node = HaContext {
+    let context = HaContext {
         broker: Arc::clone(broker),
         ha: Arc::clone(ha),
         client: broker.node.client(),
@@ -344,29 +357,31 @@ pub(crate) fn start(
         resolver: HostResolver::from_env(),
     };
     let listener = {
-        let _inside = runtime.enter();
+        let _runtime_guard = runtime.enter();
         listener.register()?
     };
+
     let run = async move {
-        let stop = node.ha.stop.clone();
-        let roles = async {
-            match node.failover() {
-                Some(failover) => tokio::join!(failover.run(), elected::run(&node, failover)),
-                None => tokio::join!(catch_up::run(&node), slave::run(&node)),
+        let stop = context.ha.stop.clone();
+        let role_tasks = async {
+            match context.failover() {
+                Some(failover) => tokio::join!(failover.run(), elected::run(&context, failover)),
+                None => tokio::join!(catch_up::run(&context), slave::run(&context)),
             }
         };
-        let parts = async {
+        let tasks = async {
             tokio::join!(
-                master::accept(&node, listener),
-                master::tick_loop(&node),
-                roles
+                master::accept(&context, listener),
+                master::tick_loop(&context),
+                role_tasks
             );
         };
         tokio::select! {
             () = stop.cancelled() => {}
-            () = parts => {}
+            () = tasks => {}
         }
     };
+
     let thread = runtime::thread::spawn("replication", move || {
         runtime.block_on(run);
         // A read from a slow disk may still be running; the shutdown does not wait for it.

@@ -1,7 +1,7 @@
-//! Requests between our own brokers of one group, on the main port, with codes that upstream does
-//! not use.
+//! Requests between the RocketCluster brokers of one group. They use the main port, and request
+//! codes that upstream does not use.
 //!
-//! A stock broker answers REQUEST_CODE_NOT_SUPPORTED, and this is how we recognise it.
+//! A stock broker is recognized by responding with REQUEST_CODE_NOT_SUPPORTED.
 
 use std::collections::HashSet;
 use std::io;
@@ -31,19 +31,20 @@ pub(crate) const HA_CHECKSUMS: i32 = 21_002;
 /// Tells a slave that the sender is its master. The slave cannot learn it from a name server,
 /// because the master is not registered yet.
 pub(crate) const HA_FOLLOW: i32 = 21_003;
-/// Asks a master to copy what waits in a file of its log to the end, so that a slave can delete it.
+/// Asks a master to copy the messages that still wait in one of its log files to the end of the
+/// log, so that a slave can delete that file.
 pub(crate) const HA_RELEASE_FILE: i32 = 21_005;
 
 /// Feature bit: the broker begins the stream exactly where it is asked to, and compares logs.
 const FEATURE_EXACT_START: u64 = 1;
-/// Feature bit: offsets and delivery progress of the broker follow from its log at the moment.
+/// Feature bit: the broker's offsets and delivery progress are currently derived from its log.
 const FEATURE_STATE_LOG: u64 = 2;
-/// Limit of ranges in one request for checksums, and of bytes in one range.
+/// Maximum number of ranges in one request for checksums.
 pub(super) const MAX_RANGES: usize = 64;
+/// Maximum size of one range in a request for checksums.
 pub(super) const MAX_RANGE_BYTES: u64 = 8 << 20;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Limit of the wait for a slave that acts for its master: one attempt to send a message takes at
-/// most 3 s.
+/// How long to wait for an acting slave to stop. One attempt to send a message takes at most 3 s.
 const END_ACTING_WAIT: Duration = Duration::from_secs(4);
 const END_ACTING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fields of EXCHANGE_BROKER_HA_INFO.
@@ -60,31 +61,33 @@ pub(super) struct PeerBrokerReplicationInfo {
     pub(super) broker_name: String,
     pub(super) broker_id: i64,
     pub(super) role: String,
-    /// Address of its main port.
+    /// The address of the broker's main port.
     pub(super) address: String,
-    /// Address of its replication port.
+    /// The address of the broker's replication port.
     pub(super) ha_address: String,
     pub(super) segment_size: u64,
-    /// Its log: whole messages up to `confirm_offset`, bytes up to `written_offset`.
+    /// The start of the broker's log, which has whole messages up to `confirm_offset` and bytes up
+    /// to `written_offset`.
     #[serde(rename = "min")]
     pub(super) min_phy_offset: u64,
     #[serde(rename = "written")]
     pub(super) written_offset: u64,
     #[serde(rename = "confirmed")]
     pub(super) confirm_offset: u64,
-    /// The epochs of its log, if it is an elected master that accepts slaves.
+    /// The epochs of the broker's log, if it is an elected master that accepts slaves.
     pub(super) epochs: MasterEpochHistory,
-    /// Whether a name server lists it.
+    /// Whether the broker is registered with a name server.
     is_registered: bool,
     #[serde(skip_serializing_if = "LocalOffsetsOfEscapedMessages::is_empty")]
     pub(super) escaped: LocalOffsetsOfEscapedMessages,
 }
 
-/// What an acting slave has sent to other masters, although its offsets may not include it.
+/// The messages that an acting slave has sent to other masters, which its offsets may not reflect
+/// yet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct LocalOffsetsOfEscapedMessages {
-    /// In the log, of delayed messages and timer messages.
+    /// The log positions of delayed messages and timer messages.
     #[serde(rename = "positions")]
     phy_offsets: Vec<u64>,
     half_offsets: Vec<Range<i64>>,
@@ -95,19 +98,28 @@ impl LocalOffsetsOfEscapedMessages {
         self.phy_offsets.is_empty() && self.half_offsets.is_empty()
     }
 
-    /// Clears the lists of this slave, because its master has them, or because its log is cut.
+    /// Clears this slave's lists of escaped messages, because its master has them or because its
+    /// log is truncated.
     pub(super) fn forget(broker: &BrokerState) {
         broker.state_log.escaped().take();
         broker.half_messages.forget_escaped();
     }
 
-    /// Makes this broker skip those in its log. Other messages may take the places of the rest.
+    /// Makes this broker skip the escaped messages that are in its log. Positions past the end of
+    /// its log are ignored, because other messages may be written there.
     pub(super) fn apply(&self, broker: &BrokerState) {
         let positions = self.phy_offsets.iter().copied();
-        let known = positions.filter(|position| *position < broker.store.written_offset());
-        broker.state_log.escaped().extend(known);
-        let own: HashSet<_> = broker.half_messages.escaped_offsets().into_iter().collect();
-        for range in self.half_offsets.iter().filter(|r| !own.contains(*r)) {
+        let local_positions =
+            positions.filter(|position| *position < broker.store.written_offset());
+        broker.state_log.escaped().extend(local_positions);
+
+        let recorded_ranges: HashSet<_> =
+            broker.half_messages.escaped_offsets().into_iter().collect();
+        for range in self
+            .half_offsets
+            .iter()
+            .filter(|r| !recorded_ranges.contains(*r))
+        {
             let end = range.end.min(broker.store.max_offset(TRANS_HALF_TOPIC, 0));
             broker.half_messages.record_escaped(range.start..end);
         }
@@ -118,16 +130,18 @@ impl PeerBrokerReplicationInfo {
     fn of(broker: &BrokerState) -> Self {
         let role = broker.node.role.current();
         let store = &broker.store;
-        // The end is read before the beginning. Otherwise a deletion in between could make the log
-        // look longer than it is.
+
         let member = broker
             .controller_mode_state
             .get()
             .map(|election| election.replica());
+        // The end of the log is read before its start. Otherwise a deletion in between could make the
+        // log look longer than it is.
         let confirm_offset = store.confirm_offset();
         let written_offset = store.written_offset();
         let master = member.filter(|member| member.leading_epoch().is_some());
         let epochs = master.map(|master| master.epochs().clone());
+
         Self {
             features: if broker.state_log.is_attached() {
                 FEATURE_EXACT_START | FEATURE_STATE_LOG
@@ -167,14 +181,15 @@ impl PeerBrokerReplicationInfo {
         broker: &BrokerState,
         address: &str,
     ) -> Result<(), BrokerGroupMismatch> {
-        let own = &broker.node.settings.raw_config;
-        if self.broker_name != own.broker_name || self.cluster_name != own.broker_cluster_name {
+        let config = &broker.node.settings.raw_config;
+        if self.broker_name != config.broker_name || self.cluster_name != config.broker_cluster_name
+        {
             return Err(BrokerGroupMismatch {
                 address: address.into(),
                 broker_name: self.broker_name.as_str().into(),
                 cluster_name: self.cluster_name.as_str().into(),
-                own_broker_name: own.broker_name.as_str().into(),
-                own_cluster_name: own.broker_cluster_name.as_str().into(),
+                own_broker_name: config.broker_name.as_str().into(),
+                own_cluster_name: config.broker_cluster_name.as_str().into(),
             });
         }
         Ok(())
@@ -210,9 +225,9 @@ struct CommitLogChecksumResponse {
     checksums: Vec<Option<u32>>,
 }
 
-/// Fields in which a slave that looks for its master sends its addresses: for clients, and for
-/// brokers.
+/// The field in which a slave that looks for its master sends its address for clients.
 const CALLER: &str = "caller";
+/// The field in which a slave that looks for its master sends its address for brokers.
 const CALLER_FOR_BROKERS: &str = "callerForBrokers";
 
 /// Serves HA_PEER_INFO.
@@ -220,8 +235,10 @@ pub(crate) fn get_peer_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RemotingCommand {
-    if let (Some(caller), Some(inner)) = (request.ext(CALLER), request.ext(CALLER_FOR_BROKERS)) {
-        broker.replicas.record_slave_address(caller, inner);
+    if let (Some(caller), Some(for_brokers)) =
+        (request.ext(CALLER), request.ext(CALLER_FOR_BROKERS))
+    {
+        broker.replicas.record_slave_address(caller, for_brokers);
     }
     RemotingCommand::response(response_code::SUCCESS)
         .json_body(&PeerBrokerReplicationInfo::of(broker))
@@ -235,10 +252,11 @@ pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> Re
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
         }
     };
-    let same_group = master.check_group(broker, &master.address).is_ok();
-    if same_group && !broker.node.elects_master() && !broker.ha_client.status().connected {
-        Leadership::of(broker).update_master(|known| {
-            *known = MasterAddress {
+
+    let is_same_group = master.check_group(broker, &master.address).is_ok();
+    if is_same_group && !broker.node.elects_master() && !broker.ha_client.status().connected {
+        Leadership::of(broker).update_master(|current| {
+            *current = MasterAddress {
                 address: Some(master.address),
                 ha_address: Some(master.ha_address),
             };
@@ -255,8 +273,8 @@ pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState
     let _ = client.invoke_or_disconnect(slave, request, TIMEOUT).await;
 }
 
-/// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its
-/// response its progress does not change any more.
+/// Asks a slave to stop acting for this master, which is back (EXCHANGE_BROKER_HA_INFO). Once the
+/// slave has responded, its delivery progress no longer changes.
 pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, slave: &str) {
     let end = broker.store.confirm_offset().to_string();
     let request = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
@@ -272,17 +290,19 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
     }
 }
 
-/// Serves EXCHANGE_BROKER_HA_INFO (906). A returning master of 5.x sends it to each slave before it
-/// takes their offsets and registers; a starting slave of 5.x asks its master with it.
+/// Serves EXCHANGE_BROKER_HA_INFO (906). A returning 5.x master sends it to each slave before it
+/// takes their offsets and registers. A starting 5.x slave sends it to learn its master's
+/// addresses.
 pub(crate) fn exchange_ha_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RemotingCommand {
-    let done = RemotingCommand::response(response_code::SUCCESS);
+    let success = RemotingCommand::response(response_code::SUCCESS);
     let role = broker.node.role.role();
     let master = request
         .ext(MASTER_HA_ADDRESS)
         .filter(|address| !address.is_empty());
+
     match (master, role) {
         (Some(master), ReplicaRole::Slave) => {
             let now = broker.node.clock.monotonic();
@@ -292,29 +312,30 @@ pub(crate) fn exchange_ha_info(
                     "this slave is still sending messages to another master",
                 );
             }
-            // A stock master registers only when this slave copies its log. Its main address comes
-            // from the name servers later, because the metadata of a master that returns is old.
-            let announced = request
+
+            // A stock master registers only once this slave copies its log. Its main address comes
+            // from the name servers later, because a returning master's metadata is stale.
+            let announced_address = request
                 .ext(MASTER_ADDRESS)
                 .filter(|address| !address.is_empty());
             broker.ha_client.update(|ha_client| {
-                ha_client.announced_master_address = announced.map(str::to_owned)
+                ha_client.announced_master_address = announced_address.map(str::to_owned)
             });
-            Leadership::of(broker).update_master(|known| {
-                if known.address.is_none() {
-                    known.ha_address = Some(master.to_owned());
+            Leadership::of(broker).update_master(|current| {
+                if current.address.is_none() {
+                    current.ha_address = Some(master.to_owned());
                 }
             });
-            done
+            success
         }
-        (None, ReplicaRole::Master) => done
+        (None, ReplicaRole::Master) => success
             .with_ext(MASTER_HA_ADDRESS, broker.node.ha_address())
             .with_ext(
                 MASTER_FLUSH_OFFSET,
                 broker.store.confirm_offset().to_string(),
             )
             .with_ext(MASTER_ADDRESS, broker.node.address()),
-        _ => done,
+        _ => success,
     }
 }
 
@@ -323,17 +344,18 @@ pub(crate) fn get_checksums(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RemotingCommand {
-    let asked: CommitLogChecksumRequest = match serde_json::from_slice(&request.body) {
-        Ok(asked) => asked,
+    let body: CommitLogChecksumRequest = match serde_json::from_slice(&request.body) {
+        Ok(body) => body,
         Err(error) => {
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
         }
     };
-    if asked.ranges.len() > MAX_RANGES {
+    if body.ranges.len() > MAX_RANGES {
         let remark = format!("more than {MAX_RANGES} ranges");
         return RemotingCommand::error(response_code::SYSTEM_ERROR, remark);
     }
-    let checksums = asked
+
+    let checksums = body
         .ranges
         .iter()
         .map(|(from, to)| checksum(&broker.store, *from, *to))
@@ -349,27 +371,28 @@ pub(super) fn checksum(store: &MessageStore, mut from: u64, to: u64) -> Option<u
     if from > to || to - from > MAX_RANGE_BYTES || to > store.written_offset() {
         return None;
     }
+
     let mut hasher = crc32fast::Hasher::new();
     let mut bytes = Vec::new();
     while from < to {
         bytes.clear();
-        let max = (to - from).min(PIECE) as usize;
-        let n = store.read_range(from, max, &mut bytes).ok()?;
-        if n == 0 {
+        let max_bytes = (to - from).min(PIECE) as usize;
+        let bytes_read = store.read_range(from, max_bytes, &mut bytes).ok()?;
+        if bytes_read == 0 {
             return None;
         }
         hasher.update(&bytes);
-        from += n as u64;
+        from += bytes_read as u64;
     }
     Some(hasher.finalize())
 }
 
-/// Asks a broker for its identity; `None` if it is not one of ours.
+/// Asks a broker for its identity; `None` if it is not a RocketCluster broker.
 pub(super) async fn fetch_peer_info(
     client: &RemotingClient,
     address: &str,
 ) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
-    ask(client, address, RemotingCommand::request(HA_PEER_INFO)).await
+    call_peer_info(client, address, RemotingCommand::request(HA_PEER_INFO)).await
 }
 
 /// Fails if the broker at this address says that it belongs to another group, or does not answer.
@@ -379,8 +402,8 @@ pub(crate) async fn check_group(
 ) -> Result<(), ReplicationError> {
     match fetch_peer_info(&broker.other_masters_client, address).await {
         Ok(Some(info)) => Ok(info.check_group(broker, address)?),
-        // Apache's broker does not tell. Nor does one that refuses this broker's credentials, which
-        // the forwarded request may be about to repair.
+        // Apache's broker does not report its group. Nor does a broker that rejects this broker's
+        // credentials, which the forwarded request may be about to repair.
         Ok(None)
         | Err(PeerBrokerRequestError::Refused {
             code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
@@ -396,8 +419,8 @@ pub(crate) async fn is_registered(broker: &BrokerState, address: &str) -> bool {
     info.ok().flatten().is_some_and(|info| info.is_registered)
 }
 
-/// Serves HA_RELEASE_FILE, whose body is the range of the file. It succeeds when the copies are
-/// confirmed. May block.
+/// Serves HA_RELEASE_FILE, whose body is the range of the file. It succeeds once the copies of the
+/// waiting messages are confirmed. May block.
 pub(crate) fn release_file(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -415,28 +438,28 @@ pub(crate) fn release_file(
     }
 }
 
-/// Asks a master. The request contains this slave's addresses, so that a master that is not serving
-/// yet can find its slaves.
+/// Asks a master for its replication info. The request contains this slave's addresses, so that a
+/// master that is not serving yet can find its slaves.
 pub(super) async fn fetch_master_info(
     client: &RemotingClient,
-    own: &BrokerState,
+    broker: &BrokerState,
     address: &str,
 ) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
     let request = RemotingCommand::request(HA_PEER_INFO)
-        .with_ext(CALLER, own.node.address())
-        .with_ext(CALLER_FOR_BROKERS, own.node.address_for_brokers());
-    ask(client, address, request).await
+        .with_ext(CALLER, broker.node.address())
+        .with_ext(CALLER_FOR_BROKERS, broker.node.address_for_brokers());
+    call_peer_info(client, address, request).await
 }
 
-/// Asks the elected master of this epoch.
+/// Asks the elected master of this epoch for its replication info.
 pub(super) async fn fetch_elected_master_info(
     client: &RemotingClient,
     address: &str,
     epoch: u64,
 ) -> Result<PeerBrokerReplicationInfo, ReplicationError> {
     let request = RemotingCommand::request(HA_PEER_INFO);
-    let response = client.invoke_or_disconnect(address, request, TIMEOUT).await;
-    let response = response.map_err(|error| match &error {
+    let result = client.invoke_or_disconnect(address, request, TIMEOUT).await;
+    let response = result.map_err(|error| match &error {
         InvokeError::Connect(_, cause) if cause.kind() == io::ErrorKind::ConnectionRefused => {
             ReplicationError::MasterRefused(error)
         }
@@ -445,6 +468,7 @@ pub(super) async fn fetch_elected_master_info(
     if !response.is_success() {
         return Err(PeerBrokerRequestError::refused(address, HA_PEER_INFO, response).into());
     }
+
     let info: PeerBrokerReplicationInfo = decode(&response)?;
     if info.epochs.highest() != epoch {
         let address = address.to_owned();
@@ -453,7 +477,7 @@ pub(super) async fn fetch_elected_master_info(
     Ok(info)
 }
 
-/// Sends a request. A response with another code than success is an error.
+/// Sends a request. Any response code other than success is an error.
 pub(super) async fn call(
     client: &RemotingClient,
     address: &str,
@@ -474,7 +498,8 @@ pub(super) async fn call(
     ))
 }
 
-/// The same for a feature that a broker may lack: `None` if it answers one of `absent_codes`.
+/// Like [`call`], for a feature that a broker may lack: returns `None` if it responds with one of
+/// `absent_codes`.
 pub(super) async fn call_optional(
     client: &RemotingClient,
     address: &str,
@@ -490,7 +515,7 @@ pub(super) async fn call_optional(
     }
 }
 
-/// Reads the response to one of our own requests, which is plain JSON.
+/// Decodes the response to a RocketCluster request, which is plain JSON.
 fn decode<T: DeserializeOwned>(response: &RemotingCommand) -> Result<T, PeerBrokerRequestError> {
     Ok(serde_json::from_slice(&response.body).map_err(JsonError::from)?)
 }
@@ -512,12 +537,13 @@ pub(super) fn parse_number<T: FromStr>(
         })
 }
 
-async fn ask(
+/// Sends an HA_PEER_INFO request. Returns `None` if the broker is not a RocketCluster broker.
+async fn call_peer_info(
     client: &RemotingClient,
     address: &str,
     request: RemotingCommand,
 ) -> Result<Option<PeerBrokerReplicationInfo>, PeerBrokerRequestError> {
-    // Our own brokers may refuse with other codes, for example while they are busy.
+    // A RocketCluster broker may reject the request with other codes, for example while it is busy.
     let absent = [response_code::REQUEST_CODE_NOT_SUPPORTED];
     let Some(response) = call_optional(client, address, request, TIMEOUT, &absent).await? else {
         return Ok(None);
@@ -534,39 +560,43 @@ pub(crate) async fn main_address(
     broker: &BrokerState,
     reported: &str,
 ) -> String {
-    let own = &broker.node.settings.raw_config;
-    let replication = match own.ha_master_address.as_str() {
+    let config = &broker.node.settings.raw_config;
+    let ha_address = match config.ha_master_address.as_str() {
         "" => broker.node.role.current().master.ha_address.clone(),
         configured => Some(configured.to_owned()),
     };
-    let inner = replication.and_then(|replication| at_host_of(&replication, reported));
-    let Some(inner) = inner.filter(|inner| inner != reported) else {
+    let Some(candidate) = ha_address
+        .and_then(|ha_address| at_host_of(&ha_address, reported))
+        .filter(|candidate| candidate != reported)
+    else {
         return reported.to_owned();
     };
+
     // Behind a gateway, another broker may have this port.
-    let is_master = match fetch_peer_info(client, &inner).await {
+    let is_master = match fetch_peer_info(client, &candidate).await {
         Ok(Some(info)) => info.address == reported,
         Ok(None) => {
-            let name = fetch_upstream_config(client, &inner, "brokerName").await;
-            name.is_ok_and(|name| name.as_ref() == Some(&own.broker_name))
+            let name = fetch_upstream_config(client, &candidate, "brokerName").await;
+            name.is_ok_and(|name| name.as_ref() == Some(&config.broker_name))
         }
         Err(_) => false,
     };
+
     if is_master {
-        inner
+        candidate
     } else {
         reported.to_owned()
     }
 }
 
-/// The port of one address with the host of another.
+/// Combines the host of the address `host` with the port of the address `port`.
 pub(super) fn at_host_of(host: &str, port: &str) -> Option<String> {
     let (host, _) = host.rsplit_once(':')?;
     let (_, port) = port.rsplit_once(':')?;
     Some(format!("{host}:{port}"))
 }
 
-/// Asks one of our brokers for checksums of its log.
+/// Asks a RocketCluster broker for checksums of its log.
 pub(super) async fn fetch_checksums(
     client: &RemotingClient,
     address: &str,
@@ -576,15 +606,16 @@ pub(super) async fn fetch_checksums(
     let request =
         RemotingCommand::request(HA_CHECKSUMS).json_body(&CommitLogChecksumRequest { ranges });
     let response = call(client, address, request, TIMEOUT).await?;
-    let response: CommitLogChecksumResponse = decode(&response)?;
-    if response.checksums.len() != count {
+
+    let CommitLogChecksumResponse { checksums } = decode(&response)?;
+    if checksums.len() != count {
         return Err(PeerBrokerRequestError::ChecksumCount {
             address: address.to_owned(),
-            received: response.checksums.len(),
+            received: checksums.len(),
             requested: count,
         });
     }
-    Ok(response.checksums)
+    Ok(checksums)
 }
 
 /// The size of a stock master's log files, if it reports it.

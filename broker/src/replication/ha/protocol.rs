@@ -4,8 +4,9 @@
 //! Slave to master: 8 bytes, the end of the slave's log. Master to slave: 8 bytes position, 4 bytes
 //! size, then that many bytes of the log; size 0 is a heartbeat. All numbers are big-endian.
 //!
-//! Our own slaves may send the complement of a position as their first report, which no stock slave
-//! does. It means "begin exactly there". A plain 0 means "begin at the start of your last file".
+//! A RocketCluster slave may send the complement of a position as its first report, which no stock
+//! slave does. It means "begin exactly there". A plain 0 means "begin at the start of your last
+//! file".
 //!
 //! In controller mode the slave begins with a [`ReplicaHandshake`]. The master then also sends
 //! headers without data whose size is negative: its confirm mark, and heartbeats with its time. The
@@ -18,25 +19,26 @@ pub const HEADER_BYTES: usize = 12;
 /// Limit of the bytes in one chunk, sent or received.
 pub const MAX_CHUNK: u32 = config::broker::MAX_HA_CHUNK;
 
-/// The first report of a member in controller mode. As a complement it is no possible position.
+/// The first report of a member in controller mode. Its complement is not a possible position.
 const MEMBER_MAGIC: i64 = i64::MIN;
 /// Sizes that mark the headers of controller mode.
 const CONFIRM_SIZE: i32 = i32::MIN;
 const PING_SIZE: i32 = i32::MIN + 1;
 
-/// Who follows whom in controller mode, and from where.
+/// The handshake with which a slave in controller mode identifies itself, its master's epoch and
+/// the position at which the stream begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaHandshake {
     /// The epoch with whose master the slave has compared its log.
     pub master_epoch: u64,
     /// The id of the slave.
     pub replica_id: u64,
-    /// The end of its log.
+    /// The end of the slave's log.
     pub max_phy_offset: u64,
 }
 
 impl ReplicaHandshake {
-    /// Number of reports that it takes.
+    /// The number of reports that make up a handshake.
     pub const REPORTS: usize = 4;
 
     /// Decodes the first reports of a connection; `None` if they are not a member's.
@@ -59,9 +61,10 @@ pub enum HaStreamStartPosition {
     LastFile,
     /// At the end of the slave's log.
     At(u64),
-    /// The same from one of our own slaves, which has compared its log with the master's before.
+    /// At the end of the log of a RocketCluster slave, which has already compared its log with the
+    /// master's.
     Exactly(u64),
-    /// The same in controller mode.
+    /// At the end of the log of a slave in controller mode.
     Member(ReplicaHandshake),
 }
 
@@ -81,11 +84,11 @@ impl HaStreamStartPosition {
             Self::LastFile => &[0],
             Self::At(position) => &[position],
             Self::Exactly(position) => &[!position],
-            Self::Member(own) => &[
+            Self::Member(handshake) => &[
                 MEMBER_MAGIC as u64,
-                own.master_epoch,
-                own.replica_id,
-                own.max_phy_offset,
+                handshake.master_epoch,
+                handshake.replica_id,
+                handshake.max_phy_offset,
             ],
         };
         reports.iter().flat_map(|r| r.to_be_bytes()).collect()
@@ -100,17 +103,17 @@ pub struct SlaveOffsetReportReader {
 }
 
 impl SlaveOffsetReportReader {
-    /// Calls `take` with each complete report.
-    pub fn feed(&mut self, mut input: &[u8], mut take: impl FnMut(i64)) {
+    /// Calls `on_report` with each complete report.
+    pub fn feed(&mut self, mut input: &[u8], mut on_report: impl FnMut(i64)) {
         while !input.is_empty() {
-            let n = input.len().min(REPORT_BYTES - self.partial_len);
-            self.partial_report[self.partial_len..self.partial_len + n]
-                .copy_from_slice(&input[..n]);
-            self.partial_len += n;
-            input = &input[n..];
+            let length = input.len().min(REPORT_BYTES - self.partial_len);
+            self.partial_report[self.partial_len..self.partial_len + length]
+                .copy_from_slice(&input[..length]);
+            self.partial_len += length;
+            input = &input[length..];
             if self.partial_len == REPORT_BYTES {
                 self.partial_len = 0;
-                take(i64::from_be_bytes(self.partial_report));
+                on_report(i64::from_be_bytes(self.partial_report));
             }
         }
     }
@@ -160,7 +163,7 @@ pub enum HaStreamEvent<'a> {
     },
     /// Bytes of the log, as far as they have arrived.
     Data {
-        /// Position of the first of them.
+        /// The log position of the first byte.
         position: u64,
         /// The bytes.
         bytes: &'a [u8],
@@ -187,27 +190,30 @@ impl HaTransferStreamDecoder {
         if input.is_empty() {
             return Ok(None);
         }
+
         if self.remaining_bytes > 0 {
-            let n = input.len().min(self.remaining_bytes as usize);
-            let (bytes, rest) = input.split_at(n);
+            let length = input.len().min(self.remaining_bytes as usize);
+            let (bytes, rest) = input.split_at(length);
             *input = rest;
             let position = self.phy_offset;
-            self.phy_offset += n as u64;
-            self.remaining_bytes -= n as u32;
+            self.phy_offset += length as u64;
+            self.remaining_bytes -= length as u32;
             return Ok(Some(HaStreamEvent::Data {
                 position,
                 bytes,
                 last: self.remaining_bytes == 0,
             }));
         }
-        let n = input.len().min(HEADER_BYTES - self.header_len);
-        let (bytes, rest) = input.split_at(n);
+
+        let length = input.len().min(HEADER_BYTES - self.header_len);
+        let (bytes, rest) = input.split_at(length);
         *input = rest;
-        self.header[self.header_len..self.header_len + n].copy_from_slice(bytes);
-        self.header_len += n;
+        self.header[self.header_len..self.header_len + length].copy_from_slice(bytes);
+        self.header_len += length;
         if self.header_len < HEADER_BYTES {
             return Ok(None);
         }
+
         self.header_len = 0;
         let [a, b, c, d, e, f, g, h, i, j, k, l] = self.header;
         let phy_offset = i64::from_be_bytes([a, b, c, d, e, f, g, h]);

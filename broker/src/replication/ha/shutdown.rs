@@ -1,4 +1,4 @@
-//! A master that stops leaves no acknowledged message without its copies.
+//! Lets a stopping master wait for its slaves, so that every acknowledged message is replicated.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,37 +10,40 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::HaService;
 use super::catch_up::registered_slaves;
 
-/// Interval of the checks. Each may ask the name servers.
+/// Interval between checks of the slaves' progress. Each check may query the name servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl HaService {
-    /// On a master that refuses sends and is still registered: waits until its running slaves have
-    /// what the log has now and, in controller mode, until a successor is elected if there is one.
-    /// Gives up at `deadline`.
+    /// On a master that rejects sends and is still registered: waits until its running slaves have
+    /// the current log and, in controller mode, until a successor is elected if there is a
+    /// candidate. Gives up at `deadline`.
     pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
         let end = broker.store.written_offset();
-        let election_limit = broker.node.settings.election_timeout.duration() * 3 / 2;
+        let election_wait = broker.node.settings.election_timeout.duration() * 3 / 2;
         let mut catch_up = ShutdownSlaveCatchUpProgress::new(broker, end);
-        let done = async {
+
+        let handover = async {
             let Some(failover) = &self.failover else {
                 while broker.node.is_master() && !catch_up.check().await {
                     sleep(POLL_INTERVAL).await;
                 }
                 return;
             };
+
             failover.report_now();
-            let mut led_at = Instant::now();
+            let mut last_leading_at = Instant::now();
             loop {
                 let activity = failover.member().last_report().activity;
                 let must_stay = match activity {
                     ReplicaActivityInEpoch::Leading => {
-                        led_at = Instant::now();
+                        last_leading_at = Instant::now();
                         !catch_up.check().await
                             || failover.could_lose(end)
                             || failover.expects_successor()
                     }
-                    // The slaves have everything. It stays to forward requests to the next master.
-                    ReplicaActivityInEpoch::Resigned => led_at.elapsed() < election_limit,
+                    // The slaves have the whole log. This broker stays to forward requests to the
+                    // next master.
+                    ReplicaActivityInEpoch::Resigned => last_leading_at.elapsed() < election_wait,
                     _ => false,
                 };
                 if !must_stay {
@@ -49,7 +52,8 @@ impl HaService {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        if timeout_at(deadline, done).await.is_err() {
+
+        if timeout_at(deadline, handover).await.is_err() {
             tracing::warn!(
                 end,
                 "shutdownGracePeriodMs has passed, and a slave may lack the end of the log: keep this broker's volume"
@@ -82,7 +86,7 @@ fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
 struct ShutdownSlaveCatchUpProgress<'a> {
     broker: &'a BrokerState,
     target_phy_offset: u64,
-    /// Keeps its value while no name server answers.
+    /// The number of running slaves. It keeps its last value while no name server responds.
     running_slaves: usize,
     have_all_caught_up: bool,
 }
@@ -97,34 +101,39 @@ impl<'a> ShutdownSlaveCatchUpProgress<'a> {
         }
     }
 
-    /// Whether all running slaves have been connected, with the log up to `target_phy_offset`, at
-    /// some call.
+    /// Whether, at this or an earlier call, all running slaves were connected and had the log up to
+    /// `target_phy_offset`.
     async fn check(&mut self) -> bool {
         let broker = self.broker;
-        // A slave that has everything may stop while the name servers are asked.
+        // Count first, because a slave that has caught up may stop while the name servers are
+        // queried.
         let connected_slaves = broker.replicas.slaves().len();
         if self.have_all_caught_up || is_slave_behind(broker, self.target_phy_offset) {
             return self.have_all_caught_up;
         }
+
         if broker.node.registrar.state().registered_servers() > 0
             && let Some(running) = registered_slaves(broker, broker.node.name_server_client()).await
         {
-            let may_follow = |(address, id): &(&String, &i64)| may_follow(broker, address, **id);
-            self.running_slaves = running.iter().filter(may_follow).count();
+            let is_follower = |(address, id): &(&String, &i64)| may_follow(broker, address, **id);
+            self.running_slaves = running.iter().filter(is_follower).count();
         }
+
         self.have_all_caught_up = self.running_slaves <= connected_slaves;
         self.have_all_caught_up
     }
 }
 
-/// An elected master serves only the members of its group. While failover is turned off, its slaves
-/// already have fixed roles, and other ids.
+/// Whether the slave with this address and id can follow this master.
+///
+/// An elected master serves only the members of its group. While failover is being turned off, its
+/// slaves already have fixed roles, and different ids.
 fn may_follow(broker: &BrokerState, address: &str, id: i64) -> bool {
     broker.controller_mode_state.get().is_none_or(|election| {
         let member = election.replica();
-        let known = member
+        let member_addresses = member
             .state()
             .and_then(|state| state.members.get(&id.unsigned_abs()));
-        known.is_some_and(|addresses| addresses.for_clients == address)
+        member_addresses.is_some_and(|addresses| addresses.for_clients == address)
     })
 }

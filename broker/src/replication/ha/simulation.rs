@@ -1,5 +1,5 @@
-//! The decisions of replication as steps of [`crate::simulation`], which moves the log's bytes
-//! itself.
+//! Exposes the decisions of replication as single steps for [`crate::simulation`]. The simulation
+//! copies the log's bytes itself.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::error::ReplicationError;
 use super::peer::{self, PeerBrokerReplicationInfo};
 use super::{HaContext, catch_up, metadata_sync, slave};
 
-/// The client of a simulated broker reaches its peer under any address.
+/// A placeholder address: the client of a simulated broker reaches its peer under any address.
 const PEER: &str = "peer";
 
 /// A broker, and its client for requests to the name server and the other broker of its group.
@@ -32,7 +32,7 @@ impl HaSteps {
         info.unwrap().unwrap()
     }
 
-    /// On a slave: makes its log a beginning of the master's.
+    /// On a slave: truncates its log to a prefix of the master's log.
     pub(crate) async fn align(&self) -> Result<(), ReplicationError> {
         slave::align(&self.0, PEER, &self.peer_info().await).await?;
         self.0
@@ -42,19 +42,20 @@ impl HaSteps {
         Ok(())
     }
 
-    /// On a slave: one round of requests to the master. It waits if the slave lacks a part of the
-    /// log.
+    /// On a slave: runs one round of metadata requests to the master. The round waits if the slave
+    /// lacks a part of the log.
     pub(crate) async fn sync_metadata(&self) {
         metadata_sync::step(&self.0, PEER).await.unwrap();
     }
 
-    /// On a master that starts: whether acknowledged messages may be missing.
+    /// On a starting master: returns whether acknowledged messages may be missing from its log.
     pub(crate) fn may_have_lost(&self) -> bool {
         let broker = &self.0.broker;
         catch_up::may_have_lost(&broker.node.settings.raw_config, &broker.store)
     }
 
-    /// On a master that starts: up to where it copies the slave's log back, if at all.
+    /// On a starting master: returns the position up to which it must copy the slave's log, or
+    /// `None` if it copies nothing.
     pub(crate) async fn prepare_recovery(&self) -> Option<u64> {
         let info = self.peer_info().await;
         let copies = info.confirm_offset > self.0.broker.store.written_offset()
@@ -64,7 +65,8 @@ impl HaSteps {
         copies.then_some(info.confirm_offset)
     }
 
-    /// On a master that has its log: takes the rest from the slave and begins to serve.
+    /// On a master whose log is complete: takes the remaining state from the slave and begins to
+    /// serve.
     pub(crate) async fn become_master(&self, lost: bool) {
         // A synchronous master would wait for its slave to connect, which is a step of its own.
         catch_up::become_master(&self.0, false, lost).await;

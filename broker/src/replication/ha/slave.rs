@@ -29,11 +29,11 @@ use super::{HaContext, TICK};
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval in which a slave asks for the end of its master's log, to know how far it is behind.
+/// Interval at which a slave asks for the end of its master's log, to know its lag.
 const MASTER_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of the read buffer.
 pub(super) const READ_BUFFER_BYTES: usize = 256 << 10;
-/// Limit of the wait for a write or flush before a connection is opened.
+/// How long to wait for a pending write or flush before a connection is opened.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before the next attempt when the store accepts nothing.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -46,11 +46,11 @@ struct MasterEndpoints {
 }
 
 impl MasterEndpoints {
-    fn of(node: &HaContext, role: &ReplicaRoleAndMasterInfo) -> Option<Self> {
+    fn of(context: &HaContext, role: &ReplicaRoleAndMasterInfo) -> Option<Self> {
         if role.role != ReplicaRole::Slave {
             return None;
         }
-        let configured = &node.broker.node.settings.raw_config.ha_master_address;
+        let configured = &context.broker.node.settings.raw_config.ha_master_address;
         let ha_address = if configured.is_empty() {
             role.master.ha_address.clone()
         } else {
@@ -63,8 +63,8 @@ impl MasterEndpoints {
         })
     }
 
-    /// Whether a stream that began with `other` may continue. It may if a name server currently
-    /// does not know the master.
+    /// Whether a stream that began with the endpoints `other` may continue. An address that the
+    /// name servers currently do not know is not a mismatch.
     fn agrees_with(&self, other: &Self) -> bool {
         let agree = |a: &Option<String>, b: &Option<String>| match (a, b) {
             (Some(a), Some(b)) => a == b,
@@ -75,14 +75,15 @@ impl MasterEndpoints {
 }
 
 /// Follows the master for as long as this broker is a slave.
-pub(super) async fn run(node: &HaContext) {
-    let broker = &node.broker;
+pub(super) async fn run(context: &HaContext) {
+    let broker = &context.broker;
     let mut role = broker.node.role.subscribe();
-    let mut retry = FIRST_RETRY;
+    let mut retry_pause = FIRST_RETRY;
     let mut log_throttle = LogThrottle::for_starting_peer(Instant::now());
+
     loop {
-        let target = MasterEndpoints::of(node, &role.borrow_and_update());
-        let Some(target) = target else {
+        let endpoints = MasterEndpoints::of(context, &role.borrow_and_update());
+        let Some(target) = endpoints else {
             broker
                 .ha_client
                 .set_disconnected(ReplicationError::MainAddressUnknown.to_string());
@@ -91,32 +92,35 @@ pub(super) async fn run(node: &HaContext) {
             }
             continue;
         };
-        let had = broker.store.appended_offset();
-        let begun = Instant::now();
-        let ended = {
-            let mut follow = pin!(follow(node, &target));
+
+        // Follow the master until the connection ends or the master's address changes.
+        let initial_offset = broker.store.appended_offset();
+        let started_at = Instant::now();
+        let outcome = {
+            let mut following = pin!(follow(context, &target));
             loop {
                 tokio::select! {
-                    ended = follow.as_mut() => break Some(ended),
+                    result = following.as_mut() => break Some(result),
                     changed = role.changed() => {
                         if changed.is_err() {
                             return;
                         }
-                        let now = MasterEndpoints::of(node, &role.borrow_and_update());
-                        if !now.is_some_and(|now| now.agrees_with(&target)) {
+                        let current = MasterEndpoints::of(context, &role.borrow_and_update());
+                        if !current.is_some_and(|current| current.agrees_with(&target)) {
                             break None;
                         }
                     }
                 }
             }
         };
-        let Some(ended) = ended else {
+        let Some(result) = outcome else {
             broker
                 .ha_client
                 .set_disconnected("the master has another address now".to_owned());
             continue;
         };
-        let reason = ended
+
+        let reason = result
             .err()
             .unwrap_or(ReplicationError::ClosedByMaster)
             .to_string();
@@ -128,66 +132,72 @@ pub(super) async fn run(node: &HaContext) {
             );
         }
         broker.ha_client.set_disconnected(reason);
+
         // If the connection worked or lasted long, the master is up: the next attempt comes soon.
-        if broker.store.appended_offset() > had || begun.elapsed() > LAST_RETRY {
-            retry = FIRST_RETRY;
+        if broker.store.appended_offset() > initial_offset || started_at.elapsed() > LAST_RETRY {
+            retry_pause = FIRST_RETRY;
             log_throttle.record_success(Instant::now());
         }
-        let _ = timeout(retry, role.changed()).await;
-        retry = (retry * 2).min(LAST_RETRY);
+        let _ = timeout(retry_pause, role.changed()).await;
+        retry_pause = (retry_pause * 2).min(LAST_RETRY);
     }
 }
 
-/// What answers at the master's main address.
+/// The software that responds at the master's main address.
 enum MasterSoftwareKind {
     RocketCluster(Box<PeerBrokerReplicationInfo>),
     Apache,
-    /// Nothing listens at the default port, and there is no name server to tell another one.
+    /// Nothing listens at the default port, and there is no name server to report another port.
     Unknown,
 }
 
-/// One connection, from the comparison of the logs to its end.
-async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), ReplicationError> {
-    wait_persisted(node).await?;
-    let main = find_main_address(node, target).await?;
-    let (master, _) = prepare_stream(node, target, &main).await?;
+/// Runs one replication connection, from the comparison of the logs until the connection ends.
+async fn follow(context: &HaContext, target: &MasterEndpoints) -> Result<(), ReplicationError> {
+    wait_persisted(context).await?;
+    let main_address = find_main_address(context, target).await?;
+    let (master, _) = prepare_stream(context, target, &main_address).await?;
+
     let info = match &master {
         MasterSoftwareKind::RocketCluster(info) => Some(info),
         MasterSoftwareKind::Apache | MasterSoftwareKind::Unknown => None,
     };
-    let address = target
+    let ha_address = target
         .ha_address
         .as_ref()
         .or(info.map(|info| &info.ha_address))
         .ok_or(ReplicationError::HaAddressUnknown)?;
-    let native = info.is_some();
-    let mut stream = connect(node, address, native).await?;
-    // The master may have restarted with another log since the comparison. From now on, that would
-    // end the connection.
-    let (current, start) = prepare_stream(node, target, &main).await?;
-    if discriminant(&current) != discriminant(&master) {
+    let is_rocketcluster = info.is_some();
+    let mut stream = connect(context, ha_address, is_rocketcluster).await?;
+
+    // Compare again, because the master may have restarted with another log since the first
+    // comparison. From now on, a restart would end the connection.
+    let (current_master, start) = prepare_stream(context, target, &main_address).await?;
+    if discriminant(&current_master) != discriminant(&master) {
         return Err(ReplicationError::MasterReplaced);
     }
-    record_connection(node, address, native);
-    let main = (!matches!(master, MasterSoftwareKind::Unknown)).then_some(main.as_str());
+
+    record_connection(context, ha_address, is_rocketcluster);
+    let is_main_known = !matches!(master, MasterSoftwareKind::Unknown);
+    let polled_address = is_main_known.then_some(main_address.as_str());
     tokio::select! {
-        ended = copy(node, &mut stream, start, None) => ended,
-        () = watch_end(node, main, native) => Ok(()),
+        result = copy(context, &mut stream, start, None) => result,
+        () = watch_end(context, polled_address, is_rocketcluster) => Ok(()),
     }
 }
 
-/// The master's main address as a name server or the master has told it, or else the default.
+/// The master's main address as a name server or the master has reported it, or else the default.
 async fn find_main_address(
-    node: &HaContext,
+    context: &HaContext,
     target: &MasterEndpoints,
 ) -> Result<String, ReplicationError> {
-    let ha_client = &node.broker.ha_client;
+    let ha_client = &context.broker.ha_client;
     if target.address.is_some() {
         ha_client.update(|ha_client| ha_client.announced_master_address = None);
     }
+
     let announced = ha_client.status().announced_master_address;
     match target.address.as_ref().or(announced.as_ref()) {
-        Some(reported) => Ok(peer::main_address(&node.client, &node.broker, reported).await),
+        Some(reported) => Ok(peer::main_address(&context.client, &context.broker, reported).await),
         None => target
             .ha_address
             .as_deref()
@@ -207,20 +217,20 @@ pub(super) fn default_main_address(ha_address: &str) -> Option<String> {
 
 /// Finds out what kind of master this is, and prepares this log for its stream.
 async fn prepare_stream(
-    node: &HaContext,
+    context: &HaContext,
     target: &MasterEndpoints,
-    main: &str,
+    main_address: &str,
 ) -> Result<(MasterSoftwareKind, HaStreamStartPosition), ReplicationError> {
-    let broker = &node.broker;
-    let prepared = match peer::fetch_master_info(&node.client, broker, main).await {
+    let broker = &context.broker;
+    let prepared = match peer::fetch_master_info(&context.client, broker, main_address).await {
         Ok(Some(info)) => {
-            check_ha_master_address(node, main, &info).await?;
-            let start = align_with_master(node, main, &info).await?;
+            check_ha_master_address(context, main_address, &info).await?;
+            let start = align_with_master(context, main_address, &info).await?;
             (MasterSoftwareKind::RocketCluster(Box::new(info)), start)
         }
         Ok(None) => (
             MasterSoftwareKind::Apache,
-            align_with_upstream(node, main).await?,
+            align_with_upstream(context, main_address).await?,
         ),
         Err(error)
             if error.is_connection_refused()
@@ -235,22 +245,24 @@ async fn prepare_stream(
         }
         Err(error) => return Err(error.into()),
     };
+
     broker
         .ha_client
         .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
     Ok(prepared)
 }
 
-/// Fails if `haMasterAddress` is known to lead to another broker than this master, as it does
-/// after a promotion by hand. The stream would come from a log that was not compared.
+/// Fails if `haMasterAddress` is known to point to a broker other than this master, as it does
+/// after a manual promotion. The stream would come from a log that was not compared.
 async fn check_ha_master_address(
-    node: &HaContext,
-    main: &str,
+    context: &HaContext,
+    main_address: &str,
     master: &PeerBrokerReplicationInfo,
 ) -> Result<(), ReplicationError> {
-    let configured = &node.broker.node.settings.raw_config.ha_master_address;
-    if let Some(address) = default_main_address(configured).filter(|address| address != main)
-        && let Ok(Some(other)) = peer::fetch_peer_info(&node.client, &address).await
+    let configured = &context.broker.node.settings.raw_config.ha_master_address;
+    if let Some(address) =
+        default_main_address(configured).filter(|address| address != main_address)
+        && let Ok(Some(other)) = peer::fetch_peer_info(&context.client, &address).await
         && peer::at_host_of(configured, &other.ha_address).as_ref() == Some(configured)
         && other.address != master.address
     {
@@ -262,85 +274,97 @@ async fn check_ha_master_address(
     Ok(())
 }
 
-/// Checks that one of our brokers is the master of this group, and makes this log a beginning of
+/// Checks that a RocketCluster broker is the master of this group, and makes this log a prefix of
 /// its log.
 async fn align_with_master(
-    node: &HaContext,
-    main: &str,
+    context: &HaContext,
+    main_address: &str,
     info: &PeerBrokerReplicationInfo,
 ) -> Result<HaStreamStartPosition, ReplicationError> {
-    let address = main.to_owned();
+    let address = main_address.to_owned();
     if info.is_undecided() {
         return Err(ReplicationError::MasterUndecided { address });
     }
-    // The address is outdated. This slave must not cut its log back to that of another slave.
+    // The address is stale. This slave must not truncate its log to that of another slave.
     if info.is_slave() {
         return Err(ReplicationError::MasterIsSlave { address });
     }
-    check_identity(node, main, info)?;
-    align(node, main, info).await?;
-    // This also applies if the end is lower than before: the master lost the end of its log, or it
-    // is another broker.
-    node.broker
+    check_identity(context, main_address, info)?;
+
+    align(context, main_address, info).await?;
+
+    // Overwrite the known end even with a lower one: the master may have lost the end of its log,
+    // or may be another broker.
+    context
+        .broker
         .ha_client
         .update(|ha_client| ha_client.master_max_offset = Some(info.written_offset));
     Ok(HaStreamStartPosition::Exactly(
-        node.broker.store.appended_offset(),
+        context.broker.store.appended_offset(),
     ))
 }
 
 /// Prepares this log for the stream of a stock master, whose log cannot be compared.
 async fn align_with_upstream(
-    node: &HaContext,
-    main: &str,
+    context: &HaContext,
+    main_address: &str,
 ) -> Result<HaStreamStartPosition, ReplicationError> {
-    let store = &node.broker.store;
-    let name = peer::fetch_upstream_config(&node.client, main, "brokerName").await?;
-    if let Some(broker_name) = name.filter(|name| name != node.broker.node.name()) {
-        let address = main.to_owned();
+    let store = &context.broker.store;
+    let name = peer::fetch_upstream_config(&context.client, main_address, "brokerName").await?;
+    if let Some(broker_name) = name.filter(|name| name != context.broker.node.name()) {
+        let address = main_address.to_owned();
         return Err(ReplicationError::UpstreamGroupMismatch {
             address,
             broker_name,
         });
     }
-    if let Some(size) = peer::fetch_upstream_segment_size(&node.client, main).await? {
-        check_segment_size(store, main, size)?;
+    if let Some(size) = peer::fetch_upstream_segment_size(&context.client, main_address).await? {
+        check_segment_size(store, main_address, size)?;
     }
+
     if let Some(from) = store.first_missing()
-        && let Some((min, end)) = peer::fetch_upstream_range(&node.client, main).await?
+        && let Some((min, end)) = peer::fetch_upstream_range(&context.client, main_address).await?
         && (min..end).contains(&from)
     {
-        truncate_log(node, from).await?;
+        truncate_log(context, from).await?;
     }
+
     match store.appended_offset() {
-        0 => oldest_upstream_position(node, main).await,
+        0 => oldest_upstream_position(context, main_address).await,
         end => Ok(HaStreamStartPosition::At(end)),
     }
 }
 
-/// Notes that the stream from this address begins.
-pub(super) fn record_connection(node: &HaContext, address: &str, native: bool) {
-    node.broker.ha_client.update(|ha_client| {
+/// Records and logs that the stream from this address has begun.
+pub(super) fn record_connection(context: &HaContext, address: &str, is_rocketcluster: bool) {
+    context.broker.ha_client.update(|ha_client| {
         ha_client.master_ha_address = Some(address.to_owned());
-        ha_client.is_rocketcluster_master = native;
+        ha_client.is_rocketcluster_master = is_rocketcluster;
         ha_client.connect_count += 1;
         ha_client.connected = true;
         ha_client.disconnect_reason = None;
     });
-    let from = node.broker.store.appended_offset();
-    tracing::info!(master = address, native, from, "following the master");
+    let from = context.broker.store.appended_offset();
+    tracing::info!(
+        master = address,
+        native = is_rocketcluster,
+        from,
+        "following the master"
+    );
 }
 
-/// Lets an empty slave of ours begin with a stock master's oldest message; a stock slave begins
-/// with the last file. The slave must ask for a position, but position 0 means "the last file". So
-/// it asks for position 1 and writes the first byte itself. That byte is always 0: it is the
-/// highest byte of a message's length, and no message is that long.
+/// Lets an empty RocketCluster slave begin with a stock master's oldest message; a stock slave
+/// begins with the last file.
+///
+/// The slave must ask for a position, but position 0 means "the last file". So it asks for position
+/// 1 and writes the first byte itself. That byte is always 0: it is the highest byte of a message's
+/// length, and no message is that long.
 async fn oldest_upstream_position(
-    node: &HaContext,
-    main: &str,
+    context: &HaContext,
+    main_address: &str,
 ) -> Result<HaStreamStartPosition, ReplicationError> {
-    let store = &node.broker.store;
-    match peer::fetch_upstream_range(&node.client, main).await? {
+    let store = &context.broker.store;
+    match peer::fetch_upstream_range(&context.client, main_address).await? {
         Some((0, end)) if end > 0 => {
             store.append_raw(0, &[0])?;
             store.drive();
@@ -371,94 +395,95 @@ pub(super) fn check_segment_size(
 }
 
 pub(super) fn check_identity(
-    node: &HaContext,
+    context: &HaContext,
     address: &str,
     info: &PeerBrokerReplicationInfo,
 ) -> Result<(), ReplicationError> {
-    info.check_group(&node.broker, address)?;
-    check_segment_size(&node.broker.store, address, info.segment_size)
+    info.check_group(&context.broker, address)?;
+    check_segment_size(&context.broker.store, address, info.segment_size)
 }
 
-/// Opens a connection for a stream. Only our own brokers encrypt it.
+/// Opens a connection for a stream. Only a connection to a RocketCluster broker is encrypted.
 pub(super) async fn connect(
-    node: &HaContext,
+    context: &HaContext,
     address: &str,
-    native: bool,
+    is_rocketcluster: bool,
 ) -> Result<MaybeTlsStream, ReplicationError> {
-    let failed = |error| ReplicationError::Connect {
+    let connect_error = |error| ReplicationError::Connect {
         address: address.to_owned(),
         error,
     };
+
     let attempt = async {
-        let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        for target in node.resolver.lookup(address).await? {
+        let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+        for target in context.resolver.lookup(address).await? {
             match TcpStream::connect(target).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     };
     let stream = timeout(CONNECT_TIMEOUT, attempt)
         .await
         .unwrap_or_else(|elapsed| Err(elapsed.into()))
-        .map_err(failed)?;
+        .map_err(connect_error)?;
     let _ = stream.set_nodelay(true);
-    if !native {
+
+    if !is_rocketcluster {
         return Ok(MaybeTlsStream::Plain(stream));
     }
-    let encrypted = node.broker.node.tls.connect(address, stream).await;
-    encrypted.map_err(failed)
+    let encrypted = context.broker.node.tls.connect(address, stream).await;
+    encrypted.map_err(connect_error)
 }
 
 /// Waits until everything received is written, and also flushed if this slave acknowledges only
 /// flushed data.
-pub(super) async fn wait_persisted(node: &HaContext) -> Result<(), ReplicationError> {
-    let store = &node.broker.store;
+pub(super) async fn wait_persisted(context: &HaContext) -> Result<(), ReplicationError> {
+    let store = &context.broker.store;
     store.drive();
-    let written = async {
+
+    let all_written = async {
         while store.written_offset() < store.appended_offset() {
             let ready = || store.written_offset() >= store.appended_offset();
-            let _ = timeout(BUSY_PAUSE, node.ha.growth_notifier.moved_unless(ready)).await;
+            let _ = timeout(BUSY_PAUSE, context.ha.growth_notifier.moved_unless(ready)).await;
             store.drive();
         }
     };
-    timeout(DRAIN_TIMEOUT, written)
+    timeout(DRAIN_TIMEOUT, all_written)
         .await
         .map_err(|_| ReplicationError::WriteTimeout)?;
-    if node
-        .broker
-        .node
-        .settings
-        .raw_config
-        .ha_slave_ack_after_flush
-    {
-        let flushing = Arc::clone(store);
-        let flushed =
-            spawn_blocking(move || flushing.wait_flushed(flushing.written_offset(), DRAIN_TIMEOUT))
-                .await?;
-        if !flushed {
+
+    let config = &context.broker.node.settings.raw_config;
+    if config.ha_slave_ack_after_flush {
+        let task_store = Arc::clone(store);
+        let is_flushed = spawn_blocking(move || {
+            task_store.wait_flushed(task_store.written_offset(), DRAIN_TIMEOUT)
+        })
+        .await?;
+        if !is_flushed {
             return Err(ReplicationError::FlushTimeout);
         }
     }
     Ok(())
 }
 
-/// Makes this log a beginning of the master's log: cuts off what the master does not have, or
-/// empties the log.
+/// Makes this log a prefix of the master's log: truncates what the master does not have, or empties
+/// the log.
 pub(super) async fn align(
-    node: &HaContext,
+    context: &HaContext,
     address: &str,
     info: &PeerBrokerReplicationInfo,
 ) -> Result<(), ReplicationError> {
-    let store = &node.broker.store;
+    let store = &context.broker.store;
     let min = store.min_phy_offset();
     let end = store.written_offset();
     if min == end {
         return begin_at(store, info.min_phy_offset).await;
     }
     if info.is_empty() {
-        node.broker
+        context
+            .broker
             .ha_client
             .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
         return Err(ReplicationError::MasterLogEmpty {
@@ -466,23 +491,27 @@ pub(super) async fn align(
             bytes: end - min,
         });
     }
-    let other = PeerCommitLogChecksumClient {
-        client: &node.client,
+
+    let master_log = PeerCommitLogChecksumClient {
+        client: &context.client,
         address,
     };
-    let compared = match divergence::missing_here(store, &other, info).await? {
+    let comparison = match divergence::missing_here(store, &master_log, info).await? {
         Some(from) => CommitLogComparison::Until(from),
-        None => divergence::compare(store, &other, info).await?,
+        None => divergence::compare(store, &master_log, info).await?,
     };
-    let cut_at = match compared {
+
+    let cut_at = match comparison {
         CommitLogComparison::Same if end <= info.written_offset => return Ok(()),
         CommitLogComparison::Same => info.written_offset,
         CommitLogComparison::Until(common) => common,
-        // Only a part of one message is here, from a stream that broke. It need not be kept.
+        // The logs overlap but share nothing. That is an error, unless this log holds only part of
+        // one message from a broken stream, which need not be kept.
         CommitLogComparison::Nothing
             if info.min_phy_offset < end && store.confirm_offset() > min =>
         {
-            node.broker
+            context
+                .broker
                 .ha_client
                 .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
             return Err(ReplicationError::UnrelatedLogs {
@@ -491,7 +520,7 @@ pub(super) async fn align(
                 remote: info.min_phy_offset..info.written_offset,
             });
         }
-        // The master deleted old files while this slave was away, or not even the first message
+        // The master deleted old files while this slave was offline, or not even the first message
         // arrived completely.
         CommitLogComparison::Nothing => {
             tracing::warn!(
@@ -499,62 +528,70 @@ pub(super) async fn align(
                 info.min_phy_offset,
                 info.written_offset
             );
-            cut_log(node, min).await?;
+            cut_log(context, min).await?;
             return begin_at(store, info.min_phy_offset).await;
         }
     };
-    let kept = kept_end(node, cut_at);
-    truncate_log(node, kept).await?;
-    if kept == min {
+
+    let kept_offset = kept_end(context, cut_at);
+    truncate_log(context, kept_offset).await?;
+    if kept_offset == min {
         begin_at(store, info.min_phy_offset).await?;
     }
     Ok(())
 }
 
-/// How much stays of a log that equals the master's up to `common`. Only a new copy fills the
-/// queues of a topic whose deletion is cut off.
-pub(super) fn kept_end(node: &HaContext, common: u64) -> u64 {
-    if !node.broker.state_log.has_deleted_queues_from(common) {
+/// Returns the position up to which to keep a log that equals the master's up to `common`.
+///
+/// If the truncation would remove the deletion of a topic, nothing is kept, because only a full
+/// copy rebuilds that topic's queues.
+pub(super) fn kept_end(context: &HaContext, common: u64) -> u64 {
+    if !context.broker.state_log.has_deleted_queues_from(common) {
         return common;
     }
     tracing::warn!("the master has a topic that was deleted here: copying all of its log");
-    node.broker.store.min_phy_offset()
+    context.broker.store.min_phy_offset()
 }
 
-/// Cuts the log at this position, to copy the rest from the master again.
-async fn truncate_log(node: &HaContext, at: u64) -> Result<(), ReplicationError> {
-    if node.failover().is_some_and(|f| !f.member().may_cut()) {
+/// Truncates the log at this position, in order to copy the rest from the master again.
+async fn truncate_log(context: &HaContext, position: u64) -> Result<(), ReplicationError> {
+    if context.failover().is_some_and(|f| !f.member().may_cut()) {
         return Err(ReplicationError::TruncationForbidden);
     }
-    let end = node.broker.store.written_offset();
+
+    let end = context.broker.store.written_offset();
     tracing::warn!(
-        at,
-        bytes = end - at,
+        at = position,
+        bytes = end - position,
         "copying again from where this log differs from the master's"
     );
-    if let Some(failover) = node.failover() {
-        failover.keep_truncated(at..end).await;
+    if let Some(failover) = context.failover() {
+        failover.keep_truncated(position..end).await;
     }
-    cut_log(node, at).await
+    cut_log(context, position).await
 }
 
-async fn cut_log(node: &HaContext, at: u64) -> Result<(), ReplicationError> {
-    if let Some(failover) = node.failover() {
+/// Truncates the store at `position`, and resets the state that depends on the removed part.
+async fn cut_log(context: &HaContext, position: u64) -> Result<(), ReplicationError> {
+    if let Some(failover) = context.failover() {
         failover.distrust().await?;
     }
-    let store = Arc::clone(&node.broker.store);
-    peer::LocalOffsetsOfEscapedMessages::forget(&node.broker);
-    let bytes = store.written_offset() - at;
-    let is_emptied = at == store.min_phy_offset();
-    if is_emptied && !node.broker.node.config().namesrv_addr.is_empty() {
-        node.broker.metadata_sync.set_filling(true);
+
+    let store = Arc::clone(&context.broker.store);
+    peer::LocalOffsetsOfEscapedMessages::forget(&context.broker);
+    let bytes = store.written_offset() - position;
+    let is_emptied = position == store.min_phy_offset();
+    if is_emptied && !context.broker.node.config().namesrv_addr.is_empty() {
+        context.broker.metadata_sync.set_filling(true);
     }
-    node.broker
+    context
+        .broker
         .ha_client
         .update(|ha_client| ha_client.truncated_bytes += bytes);
-    spawn_blocking(move || store.truncate_to(at)).await??;
+
+    spawn_blocking(move || store.truncate_to(position)).await??;
     if is_emptied {
-        node.broker.state_log.forget_deleted_queues();
+        context.broker.state_log.forget_deleted_queues();
     }
     Ok(())
 }
@@ -571,27 +608,31 @@ pub(super) async fn begin_at(
     Ok(spawn_blocking(move || store.start_at(position)).await??)
 }
 
-/// Asks for the end of the master's log in regular intervals; never returns.
-pub(super) async fn watch_end(node: &HaContext, main: Option<&str>, native: bool) {
-    let Some(main) = main else {
+/// Periodically asks for the end of the master's log; never returns.
+pub(super) async fn watch_end(
+    context: &HaContext,
+    main_address: Option<&str>,
+    is_rocketcluster: bool,
+) {
+    let Some(main_address) = main_address else {
         return std::future::pending().await;
     };
     loop {
-        let end = if native {
-            peer::fetch_peer_info(&node.client, main)
+        let end = if is_rocketcluster {
+            peer::fetch_peer_info(&context.client, main_address)
                 .await
                 .ok()
                 .flatten()
                 .map(|info| info.written_offset)
         } else {
-            peer::fetch_upstream_range(&node.client, main)
+            peer::fetch_upstream_range(&context.client, main_address)
                 .await
                 .ok()
                 .flatten()
                 .map(|(_, end)| end)
         };
         if let Some(end) = end {
-            node.broker.ha_client.observe_master_end(end);
+            context.broker.ha_client.observe_master_end(end);
         }
         tokio::time::sleep(MASTER_END_POLL_INTERVAL).await;
     }
@@ -599,109 +640,128 @@ pub(super) async fn watch_end(node: &HaContext, main: Option<&str>, native: bool
 
 /// Copies the stream until it ends, or until the log reaches `until`.
 pub(super) async fn copy(
-    node: &HaContext,
+    context: &HaContext,
     stream: &mut MaybeTlsStream,
     start: HaStreamStartPosition,
     until: Option<u64>,
 ) -> Result<(), ReplicationError> {
-    let broker = &node.broker;
+    let broker = &context.broker;
     let store = &broker.store;
     let config = broker.node.config();
-    let heartbeat = milliseconds(config.ha_send_heartbeat_interval);
-    let silence = milliseconds(config.ha_housekeeping_interval);
-    let after_flush = broker.node.settings.raw_config.ha_slave_ack_after_flush;
+    let heartbeat_interval = milliseconds(config.ha_send_heartbeat_interval);
+    let idle_timeout = milliseconds(config.ha_housekeeping_interval);
+    let acks_after_flush = broker.node.settings.raw_config.ha_slave_ack_after_flush;
+
     // The position that this slave may acknowledge.
-    let has = || {
-        if after_flush {
+    let ackable_offset = || {
+        if acks_after_flush {
             store.flushed_offset().min(store.written_offset())
         } else {
             store.written_offset()
         }
     };
+
     stream.write_all(&start.report()).await?;
-    let mut heard_at = Instant::now();
-    let mut wrote_at = Instant::now();
-    let mut copier = HaStreamAppender::new(node);
-    let member = match (node.failover(), start) {
-        (Some(failover), HaStreamStartPosition::Member(own)) => Some((failover, own.master_epoch)),
+    let mut last_read_at = Instant::now();
+    let mut last_write_at = Instant::now();
+    let mut appender = HaStreamAppender::new(context);
+    let member = match (context.failover(), start) {
+        (Some(failover), HaStreamStartPosition::Member(handshake)) => {
+            Some((failover, handshake.master_epoch))
+        }
         _ => None,
     };
-    let mut reported = has();
+    let mut reported_offset = ackable_offset();
     let mut input = vec![0; READ_BUFFER_BYTES];
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut meter = HaThroughputMeter::default();
+
     loop {
         if until.is_some_and(|until| store.written_offset() >= until) {
             return Ok(());
         }
-        let behind = reported < store.appended_offset();
-        let moved = node.ha.growth_notifier.moved_unless(|| has() > reported);
-        let mut say = None;
+
+        let has_unreported = reported_offset < store.appended_offset();
+        let log_grown = context
+            .ha
+            .growth_notifier
+            .moved_unless(|| ackable_offset() > reported_offset);
+
+        // Wait for data, for the store to make progress, or for the next tick. Each may cause a
+        // report.
+        let mut report = None;
         let mut echo = None;
         tokio::select! {
             read = stream.read(&mut input) => match read {
                 Ok(0) => return Ok(()),
-                Ok(n) => {
-                    heard_at = Instant::now();
-                    let bytes = copier.take(&input[..n]).await?;
-                    meter.count(node, bytes);
-                    if after_flush {
+                Ok(length) => {
+                    last_read_at = Instant::now();
+                    let bytes = appender.take(&input[..length]).await?;
+                    meter.count(context, bytes);
+                    if acks_after_flush {
                         store.request_flush();
                     }
-                    if has() > reported {
-                        say = Some(has());
+                    if ackable_offset() > reported_offset {
+                        report = Some(ackable_offset());
                     }
                     if let Some((failover, epoch)) = member {
                         let may_confirm = failover.member().master_heard(epoch, failover.now());
-                        if let Some(time_ms) = copier.unanswered_ping_time_ms.take() {
+                        if let Some(time_ms) = appender.unanswered_ping_time_ms.take() {
                             // The report shows that this slave is alive, also without an echo.
-                            say = Some(has());
+                            report = Some(ackable_offset());
                             echo = may_confirm.then_some(!time_ms);
                         }
                     }
                 }
                 Err(error) => return Err(error.into()),
             },
-            () = moved, if behind => {
-                if has() > reported {
-                    say = Some(has());
+            () = log_grown, if has_unreported => {
+                if ackable_offset() > reported_offset {
+                    report = Some(ackable_offset());
                 } else {
                     // Another thread is writing or flushing.
                     store.drive();
                 }
             }
             _ = tick.tick() => {
-                if heard_at.elapsed() > silence {
-                    return Err(ReplicationError::IdleTimeout(silence));
+                if last_read_at.elapsed() > idle_timeout {
+                    return Err(ReplicationError::IdleTimeout(idle_timeout));
                 }
-                if after_flush && behind {
+                if acks_after_flush && has_unreported {
                     store.request_flush();
                 }
-                meter.tick(node);
-                if wrote_at.elapsed() >= heartbeat {
-                    say = Some(has());
+                meter.tick(context);
+                if last_write_at.elapsed() >= heartbeat_interval {
+                    report = Some(ackable_offset());
                 }
             }
         }
-        if let Some(end) = say {
+
+        if let Some(end) = report {
             debug_assert!(
                 end <= store.written_offset(),
                 "a slave reports bytes that it lacks"
             );
-            let reports = [end, echo.unwrap_or(0)].map(u64::to_be_bytes);
-            let reports = reports[..1 + usize::from(echo.is_some())].as_flattened();
-            stream.write_all(reports).await?;
-            reported = end;
-            wrote_at = Instant::now();
+            // The echo of a ping, if there is one, follows the position in the same write.
+            let values = [end, echo.unwrap_or(0)].map(u64::to_be_bytes);
+            let value_count = if echo.is_some() { 2 } else { 1 };
+            stream
+                .write_all(values[..value_count].as_flattened())
+                .await?;
+
+            reported_offset = end;
+            last_write_at = Instant::now();
             let now_ms = broker.node.clock.now_ms();
             broker
                 .ha_client
                 .update(|ha_client| ha_client.last_write_ms = now_ms);
         }
-        // This fills the queues, for which the master need not wait.
+
+        // This comes after the report, because it fills the consume queues, for which the master
+        // need not wait.
         if let (Some((failover, epoch)), Some(confirm)) =
-            (member, copier.pending_confirm_offset.take())
+            (member, appender.pending_confirm_offset.take())
         {
             failover.master_confirmed(epoch, confirm);
         }
@@ -716,17 +776,18 @@ fn milliseconds(value: i32) -> Duration {
 struct HaStreamAppender<'a> {
     ha_context: &'a HaContext,
     chunks: HaTransferStreamDecoder,
-    /// Data of this stream has been appended.
+    /// Whether any data of this stream has been appended.
     has_appended: bool,
-    /// The last [`HaStreamEvent::Confirm`] and [`HaStreamEvent::Ping`] that are not handled yet.
+    /// The last [`HaStreamEvent::Confirm`], if it is not handled yet.
     pending_confirm_offset: Option<u64>,
+    /// The last [`HaStreamEvent::Ping`], if it is not answered yet.
     unanswered_ping_time_ms: Option<u64>,
 }
 
 impl<'a> HaStreamAppender<'a> {
-    fn new(node: &'a HaContext) -> Self {
+    fn new(context: &'a HaContext) -> Self {
         Self {
-            ha_context: node,
+            ha_context: context,
             chunks: HaTransferStreamDecoder::default(),
             has_appended: false,
             pending_confirm_offset: None,
@@ -738,9 +799,10 @@ impl<'a> HaStreamAppender<'a> {
     async fn take(&mut self, mut input: &[u8]) -> Result<u64, ReplicationError> {
         let store = &self.ha_context.broker.store;
         let ha_client = &self.ha_context.broker.ha_client;
-        let mut bytes_of_log = 0;
-        while let Some(piece) = self.chunks.next(&mut input)? {
-            match piece {
+        let mut log_bytes = 0;
+
+        while let Some(event) = self.chunks.next(&mut input)? {
+            match event {
                 HaStreamEvent::Confirm(position) => self.pending_confirm_offset = Some(position),
                 HaStreamEvent::Ping(time_ms) => self.unanswered_ping_time_ms = Some(time_ms),
                 HaStreamEvent::Heartbeat(position) => {
@@ -764,19 +826,23 @@ impl<'a> HaStreamAppender<'a> {
                 HaStreamEvent::Data {
                     position, bytes, ..
                 } => {
-                    if !std::mem::replace(&mut self.has_appended, true)
+                    let is_first_data = !self.has_appended;
+                    self.has_appended = true;
+                    if is_first_data
                         && position == store.confirm_offset()
                         && !may_begin_record(bytes, position)
                     {
                         return Err(ReplicationError::NoRecordAt(position));
                     }
+
                     self.append(position, bytes).await?;
-                    bytes_of_log += bytes.len() as u64;
+                    log_bytes += bytes.len() as u64;
                 }
             }
         }
+
         store.drive();
-        Ok(bytes_of_log)
+        Ok(log_bytes)
     }
 
     async fn append(&self, position: u64, bytes: &[u8]) -> Result<(), ReplicationError> {
@@ -803,38 +869,38 @@ fn may_begin_record(bytes: &[u8], position: u64) -> bool {
     const POSITION_AT: usize = 28;
     const RECORDS: [u32; 2] = [0xDAA3_20A7, 0xDAA3_20AB];
     const BLANK: u32 = 0xCBD4_3194;
+
     let magic = bytes.get(MAGIC_AT..).and_then(|b| b.first_chunk::<4>());
-    let own = bytes.get(POSITION_AT..).and_then(|b| b.first_chunk::<8>());
+    let stored_position = bytes.get(POSITION_AT..).and_then(|b| b.first_chunk::<8>());
     match magic.map(|magic| u32::from_be_bytes(*magic)) {
         // The other bytes have not arrived yet.
         None | Some(BLANK) => true,
-        Some(magic) if RECORDS.contains(&magic) => {
-            own.is_none_or(|own| u64::from_be_bytes(*own) == position)
-        }
+        Some(magic) if RECORDS.contains(&magic) => stored_position
+            .is_none_or(|stored_position| u64::from_be_bytes(*stored_position) == position),
         Some(_) => false,
     }
 }
 
-/// Counts the received bytes and publishes them in the link from time to time.
+/// Counts the received bytes and periodically publishes them in the HA client's status.
 #[derive(Default)]
 struct HaThroughputMeter {
     bytes: u64,
-    /// Received bytes of the last seconds.
+    /// The bytes received per tick during the last second.
     samples: VecDeque<(Instant, u64)>,
     has_received_since_publish: bool,
 }
 
 impl HaThroughputMeter {
-    fn count(&mut self, node: &HaContext, bytes: u64) {
+    fn count(&mut self, context: &HaContext, bytes: u64) {
         self.bytes += bytes;
         self.has_received_since_publish = true;
         if self.samples.is_empty() {
             // The first data is published at once.
-            self.tick(node);
+            self.tick(context);
         }
     }
 
-    fn tick(&mut self, node: &HaContext) {
+    fn tick(&mut self, context: &HaContext) {
         const SECOND: Duration = Duration::from_secs(1);
         let now = Instant::now();
         let bytes = std::mem::take(&mut self.bytes);
@@ -842,17 +908,18 @@ impl HaThroughputMeter {
         while self
             .samples
             .front()
-            .is_some_and(|(at, _)| now - *at > SECOND)
+            .is_some_and(|(sampled_at, _)| now - *sampled_at > SECOND)
         {
             self.samples.pop_front();
         }
+
         let per_second = self.samples.iter().map(|(_, bytes)| bytes).sum();
-        let heard = std::mem::take(&mut self.has_received_since_publish);
-        let now_ms = node.broker.node.clock.now_ms();
-        node.broker.ha_client.update(|ha_client| {
+        let has_received = std::mem::take(&mut self.has_received_since_publish);
+        let now_ms = context.broker.node.clock.now_ms();
+        context.broker.ha_client.update(|ha_client| {
             ha_client.received_bytes += bytes;
             ha_client.bytes_per_second = per_second;
-            if heard {
+            if has_received {
                 ha_client.last_read_ms = now_ms;
                 ha_client.has_heard_master = true;
             }

@@ -1,7 +1,9 @@
-//! Half messages of a group without a master. A slave sends every open one to another master, where
-//! it becomes a new half message and the producer is asked. Its log stays unchanged. A returning
-//! master takes over the list of what was sent, and the committed offset of the half queue, which
-//! is all that survives a restart of the slave.
+//! Handles the half messages of a group without a master.
+//!
+//! A slave sends every open half message to another master, where it becomes a new half message and
+//! its producer is asked. The slave's log stays unchanged. A returning master takes over the list
+//! of sent messages and the committed offset of the half queue; only that offset survives a restart
+//! of the slave.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -10,24 +12,25 @@ use broker_core::delay::delivery::{EscapeBridge, EscapeError, EscapeMessage};
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_core::service::ServiceNextStepSchedule;
 use broker_core::transaction::HalfMessageAndOriginalOffsets;
+use bytes::Bytes;
 use protocol::message::{property, remove_property};
 
 use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
 use crate::append::half_message::HalfMessage;
 use crate::transaction::half_queue::is_of_deleted_topic;
 
-/// Interval in which half messages that no other master has taken are sent again.
+/// Interval at which half messages that no other master has accepted are sent again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Properties that refer to places in the log of this group.
+/// Properties that refer to queues and offsets in the log of this group.
 const POSITION_PROPERTIES: &[&str] = &[
     property::REAL_TOPIC,
     property::REAL_QID,
     property::TRAN_PREPARED_QUEUE_OFFSET,
 ];
 
-/// The message as its producer sent it, and how often the producer was asked. An upstream master
-/// continues this count; ours begins again.
+/// The message as its producer sent it, with the number of checks so far. An upstream master
+/// continues this count; a RocketCluster master restarts it.
 fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
     let mut properties = half.record.properties.to_vec();
     for name in POSITION_PROPERTIES {
@@ -43,7 +46,8 @@ fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
 }
 
 impl TransactionCheckService {
-    /// One step on an acting master. `is_failing` says whether the last one has failed.
+    /// One step on an acting master. `is_failing` says whether the previous step has failed, so
+    /// that a failure is logged only once.
     pub(super) fn escape_step(
         &self,
         others: &dyn EscapeBridge,
@@ -52,11 +56,14 @@ impl TransactionCheckService {
         if !self.state.half_messages.is_loaded() && !self.read_queues() {
             return ServiceNextStepSchedule::Retry(RETRY_AFTER);
         }
+
         let Err(reason) = self.send_open(others) else {
             *is_failing = false;
             return ServiceNextStepSchedule::After(RETRY_INTERVAL);
         };
-        if !std::mem::replace(is_failing, true) {
+
+        if !*is_failing {
+            *is_failing = true;
             tracing::warn!(
                 %reason,
                 "no other master takes an open half message; it stays here until one does, or until the master is back"
@@ -65,46 +72,32 @@ impl TransactionCheckService {
         ServiceNextStepSchedule::Retry(RETRY_INTERVAL)
     }
 
-    /// Sends every open half message once. Returns the first reason why one of them was not taken.
+    /// Sends every open half message once. Returns the first error with which a message was
+    /// rejected.
     fn send_open(&self, others: &dyn EscapeBridge) -> Result<(), EscapeError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let mut from = 0;
+        let mut next_offset = 0;
         let mut result = Ok(());
         while !self.is_stopped() {
-            let offsets = table.open(from, end, BATCH_MESSAGES);
+            let offsets = table.open(next_offset, end, BATCH_MESSAGES);
             let Some(last) = offsets.last() else { break };
-            from = last + 1;
-            let mut records = Vec::with_capacity(offsets.len());
-            for offset in offsets {
-                match self.half_message_at(offset) {
-                    Ok(Some(record)) => records.push(record),
-                    // It stays open for the next step.
-                    Err(_) => {}
-                    Ok(None) => {
-                        tracing::warn!(offset, "an open half message is gone from the log");
-                        table.finish(
-                            HalfMessageAndOriginalOffsets {
-                                queue_offset: offset,
-                                original_queue_offset: offset,
-                            },
-                            end,
-                        );
-                    }
-                }
-            }
-            // The original of a copy may have been committed or rolled back. If the log was cut
-            // behind a copy, both are open, and only one is sent.
+            next_offset = last + 1;
+            let records = self.read_open_records(offsets, end);
+
+            // The original of a copy may have been committed or rolled back. If the log was
+            // truncated right after a copy, both are open, and only one of them is sent.
             let is_ended = |half: &HalfMessage<'_>| {
                 table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
             };
-            let mut origins = HashSet::new();
+            let mut original_offsets = HashSet::new();
             let (halves, unsent): (Vec<_>, Vec<_>) = records
                 .iter()
                 .filter_map(|r| HalfMessage::parse(r))
                 .partition(|half| {
-                    !is_ended(half) && origins.insert(half.offset.original_queue_offset)
+                    !is_ended(half) && original_offsets.insert(half.offset.original_queue_offset)
                 });
+
             let messages: Vec<_> = halves.iter().map(outgoing).collect();
             for (half, outcome) in halves.iter().zip(others.send(&messages)) {
                 match outcome {
@@ -117,6 +110,7 @@ impl TransactionCheckService {
                     Err(_) => {}
                 }
             }
+
             for half in unsent.iter().filter(|half| is_ended(half)) {
                 table.finish(half.offset, end);
                 table.mark_moved(half.offset, end);
@@ -124,6 +118,27 @@ impl TransactionCheckService {
             self.commit_sent(end);
         }
         result
+    }
+
+    /// Reads the open half messages at these offsets, and finishes those that are gone from the log.
+    fn read_open_records(&self, offsets: Vec<i64>, end: i64) -> Vec<Bytes> {
+        let mut records = Vec::with_capacity(offsets.len());
+        for offset in offsets {
+            match self.half_message_at(offset) {
+                Ok(Some(record)) => records.push(record),
+                // The message stays open for the next step.
+                Err(_) => {}
+                Ok(None) => {
+                    tracing::warn!(offset, "an open half message is gone from the log");
+                    let missing = HalfMessageAndOriginalOffsets {
+                        queue_offset: offset,
+                        original_queue_offset: offset,
+                    };
+                    self.state.half_messages.finish(missing, end);
+                }
+            }
+        }
+        records
     }
 
     /// Commits the offset of the first half message that is still open here.

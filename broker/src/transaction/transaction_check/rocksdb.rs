@@ -1,7 +1,7 @@
 //! Takes over the open transactions of an Apache broker with `transRocksDBEnable` (5.4 and newer,
-//! `TransMessageRocksDBStore`). Its half and op messages lie in two topics of their own, and
-//! RocksDB has only an index of them. The open ones are moved to the ordinary half queue, from
-//! where their producers are asked.
+//! `TransMessageRocksDBStore`). Its half messages and op messages are in two separate topics, and
+//! RocksDB holds only an index of them. The open half messages are moved to the ordinary half
+//! queue, where they are checked as usual.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +23,7 @@ const TRANS_OFFSET: &str = "TRANS_OFFSET";
 /// Upstream finds a half message in RocksDB by this property, its topic and its position.
 const TRANSACTION_ID: &str = "__transactionId__";
 
+/// The log position of the half message that this op record finishes.
 fn finished_position(op: &[u8]) -> Option<u64> {
     let record = MessageRecordView::parse(op).ok()?;
     let position = std::str::from_utf8(record.property(TRANS_OFFSET)?).ok()?;
@@ -30,31 +31,40 @@ fn finished_position(op: &[u8]) -> Option<u64> {
 }
 
 impl TransactionCheckService {
-    /// Returns false if this has to be repeated.
+    /// Moves the open transactions to the ordinary half queue. Returns false if this has to be
+    /// retried.
     pub(super) fn take_over_from_rocksdb(&self) -> bool {
         let store = &self.state.store;
         let offsets = &self.state.metadata.offsets;
         let end = store.max_offset(ROCKSDB_TRANS_HALF_TOPIC, 0);
-        let from = offsets.query(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0);
-        let from = from.unwrap_or(0);
+        let from = offsets
+            .query(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0)
+            .unwrap_or(0);
         if from >= end {
             return true;
         }
-        let Ok(Some(open)) = self.open_in_rocksdb(from) else {
+
+        let Ok(Some(open_positions)) = self.open_in_rocksdb(from) else {
             return false;
         };
+
         let epoch = self.state.pending_send_acks.epoch();
-        let moved = open.iter().try_for_each(|at| self.move_to_half_queue(*at));
+        let move_result = open_positions
+            .iter()
+            .try_for_each(|position| self.move_to_half_queue(*position));
         let is_written = self.state.wait_written(store.appended_offset(), epoch);
-        if let Err(error) = moved {
+        if let Err(error) = move_result {
             tracing::debug!(%error, "open transactions of RocksDB are taken over later");
-        } else if is_written {
-            let open = open.len();
-            tracing::info!(open, "took over the transactions that were kept in RocksDB");
-            offsets.commit(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0, end);
-            return true;
+            return false;
         }
-        false
+        if !is_written {
+            return false;
+        }
+
+        let open = open_positions.len();
+        tracing::info!(open, "took over the transactions that were kept in RocksDB");
+        offsets.commit(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0, end);
+        true
     }
 
     /// The positions of the open half messages from this offset on; `None` if the service stops.
@@ -62,28 +72,34 @@ impl TransactionCheckService {
         let store = &self.state.store;
         // Both queues are read in the order of the log, so only the open messages need memory.
         let mut halves = positions(store, ROCKSDB_TRANS_HALF_TOPIC, from).peekable();
-        let mut open = BTreeSet::new();
+        let mut open_positions = BTreeSet::new();
         for op in positions(store, ROCKSDB_TRANS_OP_HALF_TOPIC, 0) {
             if self.is_stopped() {
                 return Ok(None);
             }
-            let op = op?;
-            while let Some(half) = halves.next_if(|half| !matches!(half, Ok(at) if *at >= op)) {
-                open.insert(half?);
+
+            // Add the half messages before this op message, then remove the one that it finishes.
+            let op_position = op?;
+            while let Some(half) =
+                halves.next_if(|half| !matches!(half, Ok(position) if *position >= op_position))
+            {
+                open_positions.insert(half?);
             }
-            let record = store.record_at_known(op)?;
+            let record = store.record_at_known(op_position)?;
             if let Some(half) = record.as_deref().and_then(finished_position) {
-                open.remove(&half);
+                open_positions.remove(&half);
             }
         }
+
         for half in halves {
-            open.insert(half?);
+            open_positions.insert(half?);
         }
-        Ok(Some(open))
+        Ok(Some(open_positions))
     }
 
-    /// The copy is appended together with the op message, so that it is made only once, and
-    /// Apache's broker does not ask about the original when it gets the store back.
+    /// Copies one open half message to the ordinary half queue. The copy is appended together with
+    /// an op message, so that it is made only once, and so that Apache's broker does not check the
+    /// original if it takes the store back.
     fn move_to_half_queue(&self, position: u64) -> Result<(), PutError> {
         let broker = &*self.state;
         let bytes = broker.store.record_at_known(position)?;
@@ -97,6 +113,7 @@ impl TransactionCheckService {
         if is_of_deleted_topic(broker, &half) {
             return Ok(());
         }
+
         let half_topic = own_topic(broker, TRANS_HALF_TOPIC)?;
         let op_topic = own_topic(broker, ROCKSDB_TRANS_OP_HALF_TOPIC)?;
         let mut op = op_properties(HalfMessageState::Finished, 0);
@@ -107,6 +124,7 @@ impl TransactionCheckService {
         ] {
             push_property(&mut op, name, value.as_bytes());
         }
+
         let properties = String::from_utf8_lossy(half.record.properties);
         let messages = [
             copy_of(&half.record, &half_topic, &properties),

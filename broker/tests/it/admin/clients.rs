@@ -99,8 +99,8 @@ async fn broadcasting_members_are_not_told() {
     heartbeat.client_id = "c2".to_owned();
     second.heartbeat(&heartbeat).await;
 
-    // A request to a consumer of a clustering group follows. It arrives after anything that was
-    // sent to the first group.
+    // Trigger a notification for a clustering group. It arrives after any notification for the
+    // broadcasting group.
     first.heartbeat(&consumer("c1", "G", &["T"])).await;
     first
         .until_asked(code::NOTIFY_CONSUMER_IDS_CHANGED, 1)

@@ -64,7 +64,8 @@ async fn dynamic_keys_count_at_once_and_the_file_keeps_all_that_was_set() {
             .starts_with(r#"{"counter":0,"#)
     );
     assert!(before.ext("configHash").is_some() && text(&before.body).contains("\nconfigHash="));
-    // What nobody wrote is shown as it counts, and with all that tools of 4.9 look for.
+    // Keys that were never set are shown with their effective values, including all keys that the
+    // tools of 4.9 look for.
     for line in [
         "\nbrokerIP2=127.0.0.1\n",
         "\nfilterServerNums=0\n",
@@ -184,7 +185,7 @@ async fn all_statistics_count_the_same_messages() {
     }
     let bytes = admin.until_pulled("G", "T", 0, 0).await.len() as u64;
     let node = &rig.broker.state.node;
-    // The second time is late enough for the first value in all three windows.
+    // The second sample is late enough for all three statistics windows to have their first value.
     let later = |seconds| node.clock.monotonic() + std::time::Duration::from_secs(seconds);
     node.stats.tick(later(20), 1);
     node.stats.tick(later(4_000), 1);
@@ -256,7 +257,7 @@ async fn all_statistics_count_the_same_messages() {
     }
     let average: f64 = info("putMessageAverageSize").parse().unwrap();
     assert_eq!(average, bytes as f64 / 5.0);
-    // One of the classes of upstream has each send.
+    // Each send is counted in exactly one of upstream's latency buckets.
     let classes = info("putMessageDistributeTime");
     let counts = classes
         .split(' ')

@@ -10,7 +10,7 @@ use super::support::property;
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// Level 1 is a delay of an hour.
+/// Starts a broker on which delay level 1 is an hour.
 async fn rig(clock: &Arc<AdjustableClock>) -> TestBroker {
     TestBroker::builder()
         .clock(Arc::clone(clock))
@@ -224,7 +224,7 @@ async fn a_clock_that_is_set_holds_no_delayed_message() {
     // Timestamps are whole milliseconds.
     assert!(began.elapsed() >= Duration::from_millis(1_998));
 
-    // Nothing wakes a thread that sleeps until then.
+    // The clock jumps past the due time, and nothing wakes the thread that sleeps until that time.
     rig.admin
         .produce("T", 0, "forward", "DELAY\u{1}2\u{2}")
         .await;

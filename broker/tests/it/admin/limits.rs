@@ -86,7 +86,7 @@ fn bodies(response: &RemotingCommand) -> Vec<String> {
         .collect()
 }
 
-/// Status line and body of a probe.
+/// Returns the status line and the body of a probe's response.
 async fn probe(port: u16, path: &str) -> String {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let address = ("127.0.0.1", port);
@@ -110,7 +110,7 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
     .await;
     let admin = &rig.admin;
     admin.create_topic("T", 1).await;
-    // More than the broker keeps in memory.
+    // Send more than the broker keeps in memory.
     let body = "x".repeat(4_000);
     for _ in 0..600 {
         admin.produce("T", 0, &body, "").await;
@@ -421,7 +421,8 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     const OLD: usize = 400;
     // Messages are small; otherwise the ring in memory would have to hold four large ones.
     let rig = TestBroker::start_with(|config| config.max_message_size = 64 << 10).await;
-    // One at a time, because the broker refuses what does not fit into the ring.
+    // Send one message at a time, because the broker rejects messages that do not fit into the
+    // ring.
     for _ in 0..OLD {
         let sent = rig.admin.send(message_of(vec![b'o'; 16 << 10])).await;
         assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
@@ -495,7 +496,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
     const HOUR: Duration = Duration::from_secs(3600);
     let directory = tempfile::tempdir().unwrap();
 
-    // Half a day from now, so that it does not happen during the test.
+    // Schedule the daily deletion half a day from now, so that it does not happen during the test.
     let delete_when = (u32::from(SystemClock.local_hour()) + 100 + 12) % 24;
     let rig = TestBroker::builder()
         .directory(directory)

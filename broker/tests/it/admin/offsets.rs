@@ -181,8 +181,8 @@ async fn progress_of_a_group_in_the_recorded_shapes() {
     );
 
     rig.admin.create_group("H").await;
-    // For each queue the smallest offset of all groups but some; the largest number where the
-    // compared group is behind it.
+    // For each queue, the response has the smallest offset of all groups that are not filtered out.
+    // It has `i64::MAX` instead where the compared group is behind that offset.
     for (filtered, commits, offset) in [("", 1, "1"), ("H", 1, "9223372036854775807")] {
         let fields = [("consumerGroup", "H"), ("topic", "T"), ("queueId", "0")];
         let commits = commits.to_string();
@@ -464,7 +464,7 @@ async fn offsets_by_time_and_limits_of_a_queue() {
     rig.stop().await;
 }
 
-/// The client's `ConsumeFromWhere` decides.
+/// The response that leaves the start offset to the client's `ConsumeFromWhere`.
 const ITS_CHOICE: Result<i64, i32> = Err(response_code::QUERY_NOT_FOUND);
 
 /// The offset at which a group starts in a queue of `T`, or the response code.
@@ -483,7 +483,7 @@ async fn fill(broker: &RecordingClient, queues: i32) {
     }
 }
 
-/// Returns the time then.
+/// Sleeps for a second, and returns the time afterwards in Unix milliseconds.
 async fn a_second_later() -> i64 {
     tokio::time::sleep(Duration::from_secs(1)).await;
     runtime::time::unix_ms()
@@ -562,7 +562,7 @@ async fn a_new_group_skips_no_queue_that_was_empty_when_it_subscribed() {
     let late = a_second_later().await;
     for (group, versions, expected) in [
         ("connected", [2, 2], Ok(0)),
-        // These find the broker only now.
+        // These consumer groups connect to the broker only now.
         ("lite-pull", [early, 0], Ok(0)),
         ("java-5", [late, early], Ok(0)),
         ("go", [early * 1_000_000; 2], Ok(0)),

@@ -40,7 +40,7 @@ fn append(rig: &TestBroker, topic: &str, key: &str, more: &[(&str, &str)]) -> u6
     state.store.append(&[record]).unwrap().phy_offset
 }
 
-/// Waits for so many messages in `T`, and returns all that it has.
+/// Waits until `T` has `count` messages, and returns the bodies of all its messages.
 async fn bodies(rig: &TestBroker, count: i64) -> Vec<String> {
     rig.admin.until_pulled("G", "T", 0, count - 1).await;
     let response = rig.admin.pull("G", "T", 0, 0).await;
@@ -62,7 +62,7 @@ async fn the_producers_of_open_transactions_are_asked() {
     rig.admin.create_topic("T", 1).await;
     let forged = send_request(ROCKSDB_TRANS_HALF_TOPIC, 0, 1, "", b"x");
     assert_ne!(rig.admin.send(forged).await.code, 0);
-    // From then on, this broker does not look for such records.
+    // Once the half messages are loaded, this broker no longer looks for RocksDB records.
     let state = &rig.broker.state;
     eventually("the half messages", async || {
         state.half_messages.is_loaded()
@@ -75,7 +75,7 @@ async fn the_producers_of_open_transactions_are_asked() {
     append(&rig, ROCKSDB_TRANS_OP_HALF_TOPIC, "op", &op);
     let mut directory = rig.stop().await;
 
-    // A second start moves nothing again.
+    // The second start must not migrate the records again.
     for _ in 0..2 {
         let rig = TestBroker::builder().directory(directory).start().await;
         let state = &rig.broker.state;
@@ -139,7 +139,8 @@ async fn each_timer_message_is_delivered_once_unless_it_is_recalled() {
     }
     append(&rig, "T", "delivered", &[("TIMER_OUT_MS", &past)]);
     let directory = rig.stop().await;
-    // After a switch back to the timer wheel, it goes on behind the messages in RocksDB.
+    // After a switch back to the timer wheel, Apache's broker continues after the messages in
+    // RocksDB.
     let checkpoint = TimerCheckpoint {
         last_read_time_ms: now,
         timer_queue_offset: 6,

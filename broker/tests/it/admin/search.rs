@@ -6,7 +6,7 @@ use protocol::{request_code as code, response_code};
 
 use super::support::property;
 
-/// The bodies of a page of three, and its last index key.
+/// Returns the bodies of one page of three messages, and the page's last index key.
 async fn page(
     client: &RecordingClient,
     kind: &str,
@@ -40,7 +40,7 @@ async fn messages_are_found_by_tag_or_key_page_by_page() {
     for n in 0..8 {
         let wanted = "TAGS\u{1}Aa\u{2}KEYS\u{1}k\u{2}";
         client.produce("T", n % 3, &n.to_string(), wanted).await;
-        // It has the same hash.
+        // This tag has the same Java hash as the tag that is searched for.
         client.produce("T", 0, "other", "TAGS\u{1}BB\u{2}").await;
     }
 

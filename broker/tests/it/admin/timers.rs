@@ -40,12 +40,13 @@ fn delivered(rig: &TestBroker, topic: &str, queue: i32) -> i64 {
     rig.broker.state.store.max_offset(topic, queue)
 }
 
-/// Everything that was sent is in the index.
+/// Waits until all timer messages that were sent are indexed.
 async fn indexed(rig: &TestBroker) {
     done_until(rig, i64::MIN).await;
 }
 
-/// The same, and the broker has noted that everything before this time is delivered.
+/// Waits until all timer messages are indexed, and the broker's checkpoint says that everything due
+/// before `time` is delivered.
 async fn done_until(rig: &TestBroker, time: i64) {
     eventually("the progress", async || {
         let store = &rig.broker.state.store;
@@ -80,7 +81,8 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
         rig.admin.produce("T", 1, body, &properties).await;
     }
 
-    // What is past comes at once, and a delay level outweighs a time.
+    // A message whose time is in the past is delivered at once. A delay level takes precedence over
+    // a delivery time.
     rig.admin
         .produce("T", 0, "past", "TIMER_DELIVER_MS\u{1}5\u{2}")
         .await;
@@ -242,7 +244,7 @@ async fn no_message_is_missed_while_others_arrive() {
     rig.stop().await;
 }
 
-/// The directory of a running broker, as `kill -9` leaves it.
+/// Copies the directory of a running broker, which gives the state that `kill -9` would leave.
 fn as_killed(rig: &TestBroker) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     copy_directory(rig.directory.path(), copy.path());
@@ -364,15 +366,15 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
     rig.stop().await;
 }
 
-/// A 5.3.3 broker delivered 5 messages and left 21, one of which is due so late that it lay in an
-/// earlier slot.
+/// A 5.3.3 broker delivered 5 messages and left 21 pending. One of these is due beyond the window
+/// of the timer wheel, so it was stored in an earlier slot.
 #[tokio::test]
 async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_back() {
     let (directory, _) = super::takeover::unpack("5.3.3-timers");
     let root = directory.path().join("5.3.3-timers");
     std::fs::rename(&root, directory.path().join("store")).unwrap();
     let root = directory.path().join("store");
-    // The clock stands so that twenty are overdue and the last one is not.
+    // At this time, twenty messages are overdue and the last one is not.
     const TWO_DAYS_LATER: i64 = 1_797_550_880_000 + 2 * 86_400_000;
     let clock = Arc::new(AdjustableClock::default());
     clock.set(TWO_DAYS_LATER - SystemClock.now_ms());
@@ -396,7 +398,7 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
         json::parse(&metrics).unwrap()["timingCount"]["timed"]["count"],
         1
     );
-    // As upstream reads them.
+    // Read the exported timer files as upstream would.
     let upstream = ApacheTimerWheelFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.timer_queue_offset, 26);

@@ -3,8 +3,8 @@ use protocol::{request_code as code, response_code};
 
 use super::support::{assert_recorded_shape, consumer, recorded};
 
-/// A namespace is a part of the names, for clients that set one. Newer clients send it in fields of
-/// its own, and the names without it.
+/// Clients that set a namespace make it a part of topic and group names. Newer clients send it in
+/// separate fields instead, and the names without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_with_a_namespace_are_names_like_others() {
     let rig = TestBroker::start().await;
@@ -323,7 +323,7 @@ async fn groups_are_created_listed_and_deleted() {
             .code,
         29
     );
-    // Brokers of 5.3 know no attribute of groups.
+    // Brokers of 5.3 support no group attributes.
     for (code, body) in [
         (
             code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,

@@ -96,8 +96,8 @@ async fn body_at(client: &RecordingClient, topic: &str, offset: i64) -> String {
     String::from_utf8(record.body.to_vec()).unwrap()
 }
 
-/// A half message with the current time, because messages older than `fileReservedTime` are given
-/// up.
+/// Builds a half message with the current time, because half messages older than `fileReservedTime`
+/// are abandoned.
 fn half_message(body: &str, more: &str) -> RemotingCommand {
     let properties = format!(
         "TAGS\u{1}TagA\u{2}KEYS\u{1}k\u{2}UNIQ_KEY\u{1}U{body}\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}{more}"
@@ -178,7 +178,7 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
     let units = admin.ok_json(code::QUERY_CONSUME_QUEUE, &fields).await;
     assert_eq!(units["queueData"][0]["tagsCode"], 2_598_919);
 
-    // 4.9 reads one offset from each op message.
+    // Each op message has a single offset, because a 4.9 broker reads only one.
     for (offset, finished) in [(0, "1"), (1, "0")] {
         let body = body_at(admin, "RMQ_SYS_TRANS_OP_HALF_TOPIC", offset).await;
         assert_eq!(body, finished);
@@ -250,7 +250,7 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
     for (at, request) in requests.iter().enumerate() {
         assert_eq!(request.ext("msgId"), Some("Ux"));
         let record = MessageRecordView::parse(&request.body).unwrap();
-        // The message is as the producer sent it. Upstream loses the flag.
+        // The check carries the message as the producer sent it, whereas upstream loses the flag.
         assert_eq!(
             (record.topic, record.body, record.flag),
             (&b"T"[..], &b"x"[..], 7)
@@ -291,7 +291,8 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
     rig.stop().await;
 }
 
-/// One of them may be a producer of ordinary messages, which cannot answer.
+/// Checks rotate among the producers, because one of them may send only ordinary messages and be
+/// unable to answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_producer_of_the_group_is_asked_in_its_turn() {
     let rig = rig(often).await;
@@ -669,7 +670,8 @@ async fn a_decision_counts_for_as_long_as_its_half_message_is_in_the_log() {
     rig.stop().await;
 }
 
-/// Apache's broker leaves such a half message behind when it copies it for a check.
+/// When Apache's broker copies a half message for a check, it moves its offset past the original
+/// without writing an op message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_half_message_that_was_passed_without_an_op_message_is_not_committed() {
     let rig = rig(|_| {}).await;

@@ -1,4 +1,4 @@
-//! What a broker still holds for consumers, as the operator asks before it removes a group.
+//! The unread messages of a broker, which the operator queries before it removes a broker group.
 
 use harness::{RecordingClient, TestBroker, send_request};
 use protocol::body::MessageModel;
@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::support::consumer;
 use crate::support::metric;
 
-/// A master that has just started first has to read which messages are delayed and which
-/// transactions are open.
+/// Queries the unread messages. Retries, because a master that has just started must first load its
+/// delayed messages and open transactions.
 async fn unread(client: &RecordingClient) -> Value {
     loop {
         let response = client.call(code::GET_UNREAD_MESSAGES, &[]).await;
@@ -65,7 +65,7 @@ async fn what_consumers_have_not_read_is_told_with_their_groups() {
     member.ok(code::UNREGISTER_CLIENT, &gone).await;
     assert_eq!(unread(&rig.admin).await["groups"], one("G", 1, false));
 
-    // Messages in queues that are hidden still count.
+    // Messages in hidden queues still count as unread.
     rig.admin.create_topic("nobody", 2).await;
     rig.admin.produce("nobody", 1, "x", "").await;
     for topic in ["T", "nobody"] {
@@ -111,8 +111,8 @@ async fn ten_messages() -> TestBroker {
     rig
 }
 
-/// The lag of a group in `T` by its statistics, by those of the broker, by the metrics, and for the
-/// operator.
+/// Returns the lag of a group in `T` from four sources: the group's statistics, the broker's
+/// statistics, the metrics, and the operator's query.
 async fn lags(rig: &TestBroker, group: &str) -> [i64; 4] {
     let lag = |stats: &Value| -> i64 {
         let queues = stats["offsetTable"].as_object().unwrap().values();
@@ -274,7 +274,7 @@ async fn messages_are_unread_until_a_group_has_committed_them() {
     member.until_pulled("G", "T", 0, 0).await;
     assert_eq!(unread(&rig.admin).await["groups"], one("G", 10, true));
 
-    // What the last group has left behind is read by nobody.
+    // When the last group unsubscribes, its remaining messages are reported as having no reader.
     commit(&member, "G", "T").await;
     member.heartbeat(&consumer("c", "G", &["other"])).await;
     let told = unread(&rig.admin).await;
@@ -389,7 +389,8 @@ async fn messages_with_other_tags_are_no_lag_but_a_scale_in_waits_for_them() {
     for (tag, count) in [("paid", 2), ("viewed", 5), ("sent", 1)] {
         produce(tag, count).await;
     }
-    // Stock tools subtract the offsets, and so count the five in between.
+    // Stock tools subtract the offsets, so their lag includes the five messages with other tags in
+    // between.
     assert_eq!(lags(&rig, "G").await, [8, 8, 3, 48]);
     let address = rig.broker.state.node.listen_address().to_string();
     let stats = harness::admin_client("")
@@ -433,7 +434,7 @@ async fn a_long_run_of_other_tags_is_no_lag_and_hides_no_wanted_message() {
     let scrape = |name| metric(&rig.broker.metrics(), name, &["topic=\"T\""]).unwrap();
     let lag = || scrape("rocketmq_consumer_lag_messages");
 
-    // A scrape reads 20,000 entries of a queue.
+    // One metrics scrape reads at most 20,000 entries of a queue.
     fill("viewed", 70).await;
     assert_eq!(lag(), 0.0);
     assert_eq!(scrape("rocketmq_consumer_lag_latency_milliseconds"), 0.0);
@@ -470,7 +471,7 @@ async fn messages_in_light_queues_count_until_their_readers_have_read_them() {
     assert_eq!(told["groups"], one("inbox", 7, false));
     assert_eq!(told["topics"]["%LMQ%"], 10);
 
-    // Such a group exists without being created.
+    // A `%LMQ%` group exists without being created.
     commit(&rig.admin, "%LMQ%device", "%LMQ%b").await;
     let told = unread(&rig.admin).await;
     assert_eq!(told["groups"][0], one("%LMQ%device", 7, false)[0]);

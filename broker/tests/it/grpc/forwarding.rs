@@ -57,7 +57,8 @@ async fn a_follower_forwards_both_protocols_with_the_permissions_of_the_client()
     );
     let refused = somebody.call(accounts::create("made")).await;
     assert_eq!(refused.code, response_code::NO_PERMISSION);
-    // Only super users set quotas, although one has signed the forwarded request.
+    // Only super users may set quotas. The client is none, although a super user has signed the
+    // forwarded request.
     let acl = r#"{"subject":"User:somebody","policies":[{"entries":[{"resource":"Topic:made","actions":["Create"],"decision":"Allow"}]}]}"#;
     let grant = RemotingCommand::request(request_code::AUTH_UPDATE_ACL)
         .with_ext("subject", "User:somebody")
@@ -114,7 +115,7 @@ async fn a_follower_forwards_both_protocols_with_the_permissions_of_the_client()
     master.shutdown().await;
 }
 
-/// A group with the topic `own`.
+/// Starts a dledger group that has the topic `own`.
 async fn group_with_topic(directories: &[tempfile::TempDir; 2]) -> [Arc<Broker>; 2] {
     let members = group(directories).await;
     let administrator = accounts::client(&members[1], "administrator", "secret-2");
@@ -182,7 +183,7 @@ async fn a_forwarded_response_waits_for_its_memory() {
 
     let pool = &follower.state.node.memory.responses;
     let others = pool.charge(pool.limit());
-    // With an offset to commit, a pull is meant for the master.
+    // A pull with an offset to commit is forwarded to the master.
     let pull = harness::pull_request("G", "own", 0, 0, "*", 60_000).with_ext("sysFlag", "7");
     let (pulled, received, ()) = tokio::join!(
         remoting.call(pull),

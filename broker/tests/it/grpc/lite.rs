@@ -16,8 +16,8 @@ fn lite_consumer(kind: i32) -> Settings {
     }
 }
 
-/// Repeats a call while it is refused without an effect. A follower does so until it has reached
-/// its master, and until the master has written the topic's list of queues.
+/// Repeats a call for as long as it is rejected without an effect. A follower rejects calls until
+/// it has reached its master, and until the master has written the topic's list of queues.
 async fn served(mut call: impl AsyncFnMut() -> Option<Status>) -> Status {
     eventually("a call that is served", async || {
         Some(call().await.unwrap()).filter(|status| status.code != code::HA_NOT_AVAILABLE)
@@ -63,7 +63,7 @@ async fn acknowledge(client: &GrpcTestClient, message: &Message) -> i32 {
     served(call).await.code
 }
 
-/// Waits for messages, which stay on lease for longer than any test.
+/// Waits for messages, and leases them for longer than any test runs.
 async fn receive(client: &GrpcTestClient, group: &str, topic: &str) -> Vec<Message> {
     let request = ReceiveMessageRequest {
         invisible_duration: seconds(3_600),
@@ -96,7 +96,8 @@ async fn put_off(client: &GrpcTestClient, group: &str, message: &Message, suspen
     assert_eq!(changed.await, Status::ok());
 }
 
-/// What holds at a master and at a member that forwards.
+/// Checks the consumption and takeover of a lite topic through this port, which may belong to a
+/// master or to a member that forwards.
 async fn consume_and_take_over(port: u16) {
     let client = GrpcTestClient::connect(port, "client").await;
     for (name, body) in [("b", "b0"), ("a", "a0"), ("a", "a1"), ("a", "a2")] {
@@ -131,7 +132,7 @@ async fn consume_and_take_over(port: u16) {
         assert_eq!((&*last.body, attempt(&last)), (&b"a2"[..], expected));
     }
 
-    // The client repeats it if it got no response.
+    // A client repeats the call if it got no response.
     for _ in 0..2 {
         assert_eq!(acknowledge(&client, &last).await, code::OK);
     }
@@ -215,7 +216,7 @@ async fn a_simple_consumer_gets_its_lite_topics_and_a_push_consumer_buries_a_mes
     let _: NotifyClientTerminationResponse = client.call("NotifyClientTermination", end).await;
     assert_eq!(state.lite_subscriptions.subscribers("chat", "b"), []);
 
-    // A group that is not bound reads the parent like any topic.
+    // A group that is not bound to the parent topic reads it like any other topic.
     let plain = GrpcTestClient::connect(port, "plain").await;
     let got = receive(&plain, "G", "chat").await;
     assert_eq!(plain.acknowledge("G", "chat", &got[0]).await, code::OK);
@@ -240,7 +241,7 @@ async fn a_suspended_message_of_any_topic_keeps_its_attempt() {
     rig.stop().await;
 }
 
-/// Returns false if an election has come in between.
+/// Runs the scenario at a follower. Returns false if an election has interrupted it.
 async fn consume_at_a_follower() -> bool {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let ports = harness::free_ports(4);

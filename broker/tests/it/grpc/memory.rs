@@ -1,4 +1,4 @@
-//! What receives and sessions make the broker keep.
+//! The memory that the broker holds for gRPC receive calls and sessions.
 
 use super::*;
 use crate::memory::many_tags;
@@ -91,7 +91,7 @@ async fn a_session_keeps_only_what_the_ledger_has_admitted() {
     assert_eq!(refused, Err(code::TOO_MANY_REQUESTS));
     assert_eq!(heartbeat(&client, &tag).await, code::TOO_MANY_REQUESTS);
 
-    // A registration has all that the session keeps.
+    // The client's registration contains every subscription that its session keeps.
     client.send("T", "body", SystemProperties::default()).await;
     assert_eq!(client.receive(poll("G", "T")).await.unwrap().len(), 1);
     assert_eq!(heartbeat(&client, "G").await, code::OK);

@@ -138,7 +138,7 @@ async fn equal_names_are_separate_topics_and_groups_also_after_a_restart() {
         assert_eq!(contents(&popped), own);
         let stored = client.ok(request(request_code::QUERY_CONSUMER_OFFSET, &offset));
         assert_eq!(stored.await.ext("offset"), Some(committed));
-        // So a client with the first kind of namespace shares the topic.
+        // A client that puts the namespace into its names (`namespace%T`) reaches the same topic.
         let pulled = plain.send(pull(&format!("{}%T", client.0))).await;
         assert_eq!(contents(&pulled), [format!("{0}%T {0}", client.0)]);
         for other in ["test%T", "prod%T"] {
@@ -176,7 +176,7 @@ async fn retries_and_dead_letters_stay_in_their_namespace() {
             assert_eq!(record.property(property::RETRY_TOPIC), Some(&b"T"[..]));
         }
 
-        // A popped message comes again from `%RETRY%P_T`, and is acknowledged under that name.
+        // A popped message is redelivered from `%RETRY%P_T`, and is acknowledged under that name.
         let pop = || pop_request("P", "T", "32", "20000").with_ext("invisibleTime", "5000");
         client.ok(pop()).await;
         let again = client.ok(pop()).await;
@@ -241,7 +241,7 @@ async fn both_protocols_meet_in_a_namespace() {
     for remoting in NamespacedClient::of(&broker) {
         let namespace = remoting.0;
         remoting.create_topic().await;
-        // This one has no header, and names the namespace in its resources.
+        // This client sends no namespace header, and names the namespace in its resources.
         let consumer = grpc_client(&broker, "").await;
         let group = resource(namespace, "G");
         let topic = resource(namespace, "T");
@@ -273,7 +273,7 @@ async fn both_protocols_meet_in_a_namespace() {
         let dead_letters = remoting.ok(pull("%DLQ%G")).await;
         assert_eq!(contents(&dead_letters), [format!("%DLQ%G {namespace}")]);
 
-        // And this one has only the header.
+        // This client sends the namespace only in the header.
         let client = grpc_client(&broker, namespace).await;
         let (_reports, mut commands, _) = client.start(producer("T")).await;
         let half = SystemProperties {

@@ -1,4 +1,5 @@
-//! A message group has one queue among those of all broker groups, whichever broker gets it.
+//! Each message group maps to one queue across all broker groups, whichever broker receives the
+//! message.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ type QueuePlace = (&'static str, i32);
 struct BrokerGroups {
     directory: TempDir,
     name_server: NameServer,
-    /// For brokers that start from now on.
+    /// The connection limit of the brokers that are started from now on.
     max_connections: i32,
     brokers: BTreeMap<&'static str, (Arc<Broker>, GrpcTestClient)>,
 }
@@ -46,7 +47,7 @@ impl BrokerGroups {
         groups
     }
 
-    /// It gets other ports each time.
+    /// Starts the broker with this name, on new ports each time.
     async fn start_broker(&mut self, name: &'static str) {
         let directory = self.directory.path().join(name);
         std::fs::create_dir_all(&directory).unwrap();
@@ -78,7 +79,8 @@ impl BrokerGroups {
         self.brokers.remove(name).unwrap().0.shutdown().await;
     }
 
-    /// The new one knows nothing. Brokers that run must be restarted, too.
+    /// Replaces the name server by one without any registrations. Running brokers must be
+    /// restarted, too.
     async fn restart_name_server(mut self) -> Self {
         let config = NamesrvConfig {
             listen_port: self.name_server.address().port(),
@@ -106,7 +108,7 @@ impl BrokerGroups {
             .with_ext("writeQueueNums", queues.to_string())
             .with_ext("attributes", attributes);
         self.command(name, request).await;
-        // The response waits for the name server only for a moment.
+        // Wait for the route, because the broker's response waits only briefly for the name server.
         let admin = self.admin();
         eventually("the route", async || {
             let route = admin.topic_route(TOPIC).await.ok()??;
@@ -131,7 +133,8 @@ impl BrokerGroups {
         lengths
     }
 
-    /// Sends a message of this key to one broker. Returns its queue, or the code of its refusal.
+    /// Sends a message with this key to one broker. Returns the queue that stored it, or the error
+    /// code.
     async fn place(&self, through: &str, key: &str) -> Result<QueuePlace, i32> {
         let before = self.lengths();
         let sent = self.brokers[through].1.send(TOPIC, "m", of_group(key));
@@ -150,8 +153,8 @@ impl BrokerGroups {
         place
     }
 
-    /// Checks the first message of each key that is stored. A send is repeated only while it is
-    /// refused because the brokers have not reached each other.
+    /// Sends one message for each key through this broker, and checks where it is stored. A send is
+    /// retried only while it is rejected because the brokers have not reached each other.
     async fn assert_placed(&self, through: &str, expected: &[Result<QueuePlace, i32>]) {
         for (key, expected) in keys().zip(expected) {
             let found = eventually("the owner", async || {
@@ -192,7 +195,7 @@ fn of_group(key: &str) -> SystemProperties {
     }
 }
 
-/// The queue of each key if the groups have so many.
+/// Returns the expected queue of each key, given the name and the queue count of each broker group.
 fn spread(groups: &[(&'static str, i32)]) -> Vec<Result<QueuePlace, i32>> {
     let queues = |&(name, count): &(&'static str, i32)| (0..count).map(move |id| (name, id));
     let all: Vec<QueuePlace> = groups.iter().flat_map(queues).collect();
@@ -233,7 +236,7 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     }
     assert_eq!(groups.lengths(), lengths);
 
-    // The owner decides about the client's user, not about the broker that has signed.
+    // The owner authorizes the client's user, not the broker that has signed the forwarded request.
     let account = r#"{"accessKey":"somebody","secretKey":"secret-1","topicPerms":["own=SUB"]}"#;
     let update = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG);
     groups.command("b", update.with_body(account)).await;
@@ -246,7 +249,7 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     groups.stop().await;
 }
 
-/// The same places, but sends to this group are refused.
+/// Returns `places`, with every queue of `group` replaced by the error code `refusal`.
 fn failing(
     places: &[Result<QueuePlace, i32>],
     group: &str,
@@ -278,7 +281,7 @@ async fn no_key_moves_while_a_group_is_away_until_the_user_gives_it_up() {
     groups.start_broker("a").await;
     groups.assert_placed("b", &expected).await;
 
-    // A group that has never met the absent one hears of it from the others.
+    // A group that has never been in contact with the absent group learns of it from the others.
     groups.stop_broker("a").await;
     groups.start_broker("c").await;
     groups.update_topic("c", 2, FIFO).await;
@@ -313,7 +316,8 @@ async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
 #[apply(simulated_test!)]
 async fn keys_follow_the_settings_of_the_groups() {
     let groups = BrokerGroups::start(&["a", "b"]).await;
-    // A topic in a store of Apache's broker has no attribute, which means the same.
+    // A topic from an Apache broker's store has no `order.placement` attribute, which means the
+    // same as `broker`.
     for name in ["a", "b"] {
         let attributes = format!("{FIFO},+order.placement=broker");
         groups.update_topic(name, 2, &attributes).await;
@@ -331,7 +335,8 @@ async fn keys_follow_the_settings_of_the_groups() {
         .assert_placed("a", &spread(&[("a", 4), ("b", 4)]))
         .await;
 
-    // Upstream's way to prepare a restart is no setting.
+    // Wiping the write permission, upstream's way to prepare a restart, does not change the
+    // placement.
     let wipe = RemotingCommand::request(request_code::WIPE_WRITE_PERM_OF_BROKER);
     let name_server = groups.name_server.address().to_string();
     let admin = groups.admin();
@@ -412,7 +417,7 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     let expected = [(("a", 0), 2), (("b", 2), 2), (("b", 3), 2)];
     assert_eq!(lengths, expected.into());
 
-    // The second message of each comes only after the acknowledgement of the first.
+    // The second message of each lite topic is delivered only after the first is acknowledged.
     let mut got: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     let one = ReceiveMessageRequest {
         batch_size: 1,
@@ -430,7 +435,8 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     .await;
     assert_eq!(Vec::from_iter(got.into_values()), [b"12"; 3]);
 
-    // A group that is not the owner may have missed a subscription, so it believes a complete set.
+    // A group that does not own a lite topic may have missed a subscription, so it trusts a
+    // client's complete set.
     let state = &groups.brokers["a"].0.state;
     let other = GrpcTestClient::connect(state.node.config().grpc_server_port, "other").await;
     let other = other.signed_as("somebody");
@@ -447,7 +453,8 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
 
     groups.stop_broker("b").await;
     let a = &groups.brokers["a"].1;
-    // The outcome of a call is unknown if it goes out before the end of the connection is noticed.
+    // Retry, because the outcome of a call is unknown if it is forwarded before the broken
+    // connection is noticed.
     let refusal = eventually("a known outcome", async || {
         Some(subscribe(a, "order-7").await).filter(|code| *code != code::INTERNAL_SERVER_ERROR)
     });
@@ -483,7 +490,8 @@ async fn beyond_the_limit_of_links_clients_share_one() {
         clients.push(client);
     }
 
-    // Of four links, one was open already. The fifth is the shared one.
+    // Four new connections: one of the four dedicated links was open already, and a fifth link is
+    // shared.
     assert_eq!(owner.node.open_connections(), before + 4);
     groups.stop().await;
 }

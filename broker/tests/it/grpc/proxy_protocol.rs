@@ -7,7 +7,8 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// A balancer for one connection to this port, whose client it names `192.0.2.7`.
+/// Starts a load balancer that forwards one connection to this port, and reports `192.0.2.7` as the
+/// client's address.
 async fn balancer(port: u16) -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -1,4 +1,5 @@
-//! Whatever a consumer receives, over either protocol, can be sent on with its properties.
+//! Any message that a consumer receives, over either protocol, can be sent again with its
+//! properties.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::lite::parent_request;
 
 type Properties = BTreeMap<String, String>;
 
-/// Only the broker sets these.
+/// The internal properties that only the broker sets.
 const BOOKKEEPING: [&str; 5] = [
     "REAL_TOPIC",
     "REAL_QID",
@@ -21,7 +22,8 @@ const BOOKKEEPING: [&str; 5] = [
     "POP_CK",
 ];
 
-/// Each kind of message, and the properties that it is sent with. It has a topic of this name.
+/// Each kind of message, with the properties that it is sent with. Each kind has a topic of the
+/// same name.
 const KINDS: [(&str, &str); 16] = [
     ("plain", ""),
     ("level", "DELAY=1"),
@@ -58,7 +60,7 @@ fn properties_of(record: &[u8]) -> Properties {
     all.map(|(name, value)| (text(name), text(value))).collect()
 }
 
-/// Sends a message of this kind on its way. Returns the topic in which it will arrive.
+/// Sends a message of this kind. Returns the topic in which it will arrive.
 async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String {
     let is_half = own.contains("TRAN_MSG");
     let own = format!("TAGS=t,KEYS=k,colour=red,{own}");
@@ -213,12 +215,12 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
             received.push((kind, "gRPC", messages.remove(0).user_properties));
         }
     }
-    // A batch is never a transaction, whatever its messages say.
+    // A batch is never a transaction, whatever the properties of its messages say.
     let marked = Properties::from([("TRAN_MSG".to_owned(), "true".to_owned())]);
     send_on((admin, &client), "batch", &marked).await.unwrap();
     let pulled = admin.until_pulled("G", "next", 0, 0).await;
     received.push(("marked", "remoting", properties_of(&pulled)));
-    // Apache's proxy hands these out.
+    // Apache's proxy passes these properties to consumers.
     let of_proxy = [
         "__transactionId__",
         "TRANSACTION_CHECK_TIMES",
@@ -238,7 +240,7 @@ async fn whatever_a_consumer_receives_can_be_sent_on() {
                 continue;
             }
 
-            // A single message with a level waits again, as with Apache's broker.
+            // A single message with a delay level is delayed again, as with Apache's broker.
             let waits = matches!(way, "single" | "flagged")
                 && properties.get("DELAY").is_some_and(|l| l != "0");
             if !waits && state.store.max_offset("next", 0) == offset {

@@ -27,7 +27,8 @@ async fn each_client_gets_a_retry_policy_that_it_can_read() {
     let group = serde_json::json!({"groupName": "R", "retryMaxTimes": 2, "groupRetryPolicy": own});
     create_group(&rig, group).await;
 
-    // A consumer could not put a message off for more than 12 hours.
+    // Backoff times are capped at 12 hours, the longest time by which a consumer can postpone a
+    // message.
     for (language, expected) in [
         ("JAVA", [500, 2_000, 43_200_000]),
         ("GO", [500, 2_000, 43_200_000]),

@@ -1,4 +1,4 @@
-//! Where clients are told to find the brokers.
+//! The broker endpoints in the routes that gRPC clients get.
 
 use harness::TestCluster;
 

@@ -1,4 +1,4 @@
-//! What follows from one typed service under both protocols.
+//! Behavior that remoting and gRPC have in common, because one typed service implements both.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use protocol::message::{MessageId, MessageRecordView, properties, push_property,
 
 use super::*;
 
-/// What an application sets in a message, and reads from it.
+/// The parts of a message that an application sets and reads.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ApplicationMessage {
     id: String,
@@ -35,7 +35,7 @@ impl ApplicationMessage {
         use message_type::{DELAY, FIFO, NORMAL, TRANSACTION};
         let kind = [NORMAL, FIFO, DELAY, TRANSACTION][number % 4];
 
-        // Some are longer than a chunk of a response.
+        // Some bodies are longer than a chunk of a response.
         let length = rng.choice([1, 100, 3_000, 70_000]).unwrap();
         Self {
             id: format!("01{number:04}"),
@@ -392,7 +392,7 @@ async fn the_messages_of_a_push_consumer_whose_connection_has_ended_go_to_anothe
     })
     .await;
 
-    // An idle session ends after two minutes.
+    // The disconnect must be noticed before the session's idle timeout of two minutes.
     assert!(began.elapsed() < Duration::from_secs(110));
     let other = GrpcTestClient::connect(port, "other").await;
     assert_eq!(&*other.receive(poll("G", "T")).await.unwrap()[0].body, b"a");

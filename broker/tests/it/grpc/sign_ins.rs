@@ -1,4 +1,4 @@
-//! What one user, or somebody without a password, can take from the others.
+//! Limits that keep one user, or an unauthenticated client, from using up the resources of others.
 
 use harness::{apply, simulated_test};
 use remoting::sign_in_throttle::{BURST, INTERVAL, MAX_DELAY};
@@ -9,7 +9,7 @@ use super::*;
 
 const ACCOUNTS: &str = "accounts:\n- {accessKey: somebody, secretKey: secret-1}\n- {accessKey: neighbour, secretKey: secret-1}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
 
-/// Another client on the same connection.
+/// Returns another client that shares the connection of `client`.
 fn beside(client: &GrpcTestClient, id: &'static str, user: &str) -> GrpcTestClient {
     GrpcTestClient {
         channel: client.channel.clone(),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The field that all responses begin with.
+/// Decodes only the status field, with which all responses begin.
 #[derive(Clone, PartialEq, prost::Message)]
 struct AnyResponse {
     #[prost(message, optional, tag = "1")]

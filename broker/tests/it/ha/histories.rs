@@ -1,5 +1,5 @@
-//! Master and slave with different logs: the common beginning is kept, and what only the slave has
-//! is cut off.
+//! Master and slave with diverged logs: the common prefix is kept, and the rest of the slave's log
+//! is truncated.
 
 use broker::BrokerConfig;
 use config::broker::BrokerRole;
@@ -29,7 +29,7 @@ fn bodies(name: &'static str, count: usize, length: usize) -> impl Iterator<Item
     (0..count).map(move |n| format!("{name} {n} {}", "x".repeat(length)))
 }
 
-/// Gives master and slave a common beginning and different ends. Afterwards the slave must have
+/// Gives master and slave a common prefix and different tails. Afterwards the slave must have
 /// exactly the master's log.
 async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize) -> u64 {
     let dir = tempfile::tempdir().unwrap();
@@ -50,7 +50,8 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
         slave.shutdown().await;
         master.shutdown().await;
     }
-    // A slave that has been a master has at least the record of its fork.
+    // Run the slave as a master only if it needs messages of its own, because even an idle master
+    // appends a fork record.
     if by_slave > 0 {
         alone(&slave_config, bodies("only on the slave", by_slave, length)).await;
     }
@@ -176,7 +177,8 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
     master.shutdown().await;
 }
 
-/// A slave must not replace its master with fewer messages than it reports.
+/// A slave with a gap in its log could otherwise replace its master with fewer messages than it
+/// reports.
 #[apply(simulated_test!)]
 async fn a_slave_copies_again_what_its_log_files_miss() {
     let dir = tempfile::tempdir().unwrap();

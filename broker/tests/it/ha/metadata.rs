@@ -1,5 +1,5 @@
-//! Slaves beside the log: the metadata that they copy, which requests they serve, and how they find
-//! their master.
+//! What slaves do besides replicating the log: the metadata that they copy, the requests that they
+//! serve, and how they find their master.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use protocol::{RemotingCommand, json, request_code, response_code};
 use super::support::*;
 use crate::support::*;
 
-/// This interval is so long that anything that arrives earlier was not caused by it.
+/// A sync interval so long that no periodic sync happens during a test.
 const NEVER_MS: i32 = 600_000;
 
 async fn pair(dir: &Path, change: impl Fn(&mut BrokerConfig)) -> (Arc<Broker>, Arc<Broker>) {
@@ -129,7 +129,7 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
     })
     .await;
     let delete = request(request_code::DELETE_TOPIC_IN_BROKER, &[("topic", "Other")]);
-    // Tools send the request to slaves, too. It has no effect there.
+    // Tools send the deletion to slaves, too. It has no effect there.
     let response = TestClient::of(&b).call(delete.clone()).await;
     assert_eq!(response.code, response_code::SUCCESS);
     assert!(b.state.metadata.topics.get("Other").is_some());
@@ -257,7 +257,7 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
     let found = at.call(pull(0)).await;
     assert_eq!(found.code, response_code::SUCCESS);
     assert_eq!(found.ext("suggestWhichBrokerId"), Some("0"));
-    // Expressions are evaluated here, too.
+    // A slave evaluates filter expressions, too.
     for (expression, code) in [
         ("UNIQ_KEY IS NOT NULL", response_code::SUCCESS),
         ("UNIQ_KEY IS NULL", response_code::PULL_RETRY_IMMEDIATELY),
@@ -267,7 +267,7 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
         assert_eq!(response.code, code, "{expression}");
         assert_eq!(response.ext("nextBeginOffset"), Some("1"));
     }
-    // There is no message here, but the master may have some.
+    // The slave has no message at these offsets, but the master may have.
     for offset in [1, 50] {
         let nothing = at.call(pull(offset)).await;
         assert_eq!(nothing.code, response_code::PULL_RETRY_IMMEDIATELY);
@@ -311,7 +311,7 @@ async fn tables_are_given_in_pages_to_who_asks_for_pages() {
         assert_eq!(response.ext("totalTopicNum"), Some(&*total.to_string()));
         let page: serde_json::Value = json::from_slice(&response.body).unwrap();
         let page = page["topicConfigTable"].as_object().unwrap();
-        // A page takes in the last row if that would be alone on the next one.
+        // A page includes the last row if that row would otherwise be alone on the next page.
         let is_last = names.len() + page.len() == total;
         assert!(
             page.len() == 3 || is_last && page.len() <= 4,
@@ -329,7 +329,8 @@ async fn tables_are_given_in_pages_to_who_asks_for_pages() {
     };
     assert_eq!(names, expected);
 
-    // With another version the list starts again. Without paging the response has all rows.
+    // With another data version, the listing restarts at the first row. Without paging, the
+    // response has all rows.
     let response = to.call(ask(6, String::new())).await;
     let page: serde_json::Value = json::from_slice(&response.body).unwrap();
     assert!(page["topicConfigTable"].get(&names[0]).is_some());

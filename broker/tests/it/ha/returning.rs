@@ -162,7 +162,8 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     names.shutdown().await;
 }
 
-/// Whether the master's limit has passed, and its reason says how the user can end the wait.
+/// Whether the master's catch-up timeout has expired, and its readiness reason tells the user how
+/// to end the wait.
 fn gave_up(master: &Broker) -> bool {
     let expected = "masterCatchUpGoOn";
     master

@@ -1,5 +1,5 @@
-//! The replication stream, byte for byte. It was recorded between Apache's brokers, and our broker
-//! gets it as master and as slave.
+//! Tests of the replication stream, byte for byte. The stream was recorded between Apache brokers,
+//! and is replayed to our broker as master and as slave.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -52,7 +52,8 @@ fn recording(server: &str) -> Vec<RecordedRead> {
         .collect()
 }
 
-/// The recording contains a delayed message, which must not be delivered during the test.
+/// Disables deliveries. The recording contains a delayed message, which must not be delivered
+/// during the test.
 fn no_deliveries(config: BrokerConfig) -> BrokerConfig {
     BrokerConfig {
         message_delay_level: "1000d".to_owned(),
@@ -312,7 +313,8 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
     slave.shutdown().await;
 }
 
-/// For a slave that never reports its copy.
+/// The config of a master that stops without waiting for its slave, for tests whose slave never
+/// reports its position.
 fn master_without_grace_period(dir: &std::path::Path) -> BrokerConfig {
     BrokerConfig {
         shutdown_grace_period_ms: 0,
@@ -478,7 +480,8 @@ impl<F: Fn(i32) -> RemotingCommand + Send + Sync + 'static> RemotingService for 
     }
 }
 
-/// A master of this test whose ports are not adjacent, and a slave that does not know it yet.
+/// A master played by the test, whose ports are not adjacent, and a real slave that does not know
+/// it yet.
 struct FakeMaster {
     address: String,
     ha_address: String,
@@ -575,7 +578,7 @@ async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     master.slave.shutdown().await;
 }
 
-/// Such a master registers only after its slave has connected.
+/// A returning stock master registers with the name server only after its slave has connected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_finds_a_returning_stock_master_at_the_address_that_it_announces() {
     let dir = tempfile::tempdir().unwrap();

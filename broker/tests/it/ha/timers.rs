@@ -1,4 +1,4 @@
-//! Messages with a delivery time of their own on the members of a group.
+//! Timer messages on a master and its slave.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -70,7 +70,7 @@ async fn exchange(members: &[TestBroker], body: &str) -> BTreeSet<String> {
     eventually("all messages", async || {
         let rig = &members[leader(members).await];
         let client = LiteClient::new(rig, "G", "one");
-        // With the same attempt, a pop gets what an unanswered one has on lease.
+        // A pop with the same attempt id gets the messages that an unanswered pop has leased.
         let response = client.request_pop("0", "same").await;
         if response.is_success() {
             for message in messages_of(&response) {
@@ -115,7 +115,8 @@ async fn a_new_leader_delivers_only_the_new_messages_of_expired_lite_topics() {
             store.min_offset(queue, 0) == store.max_offset(queue, 0)
         })
     };
-    // The offset of this one is never removed.
+    // For this lite topic, run only the first step of an expiry, so that its consumer offset is
+    // never removed.
     eventually("the first step of an expiry", async || {
         let state = &members[leader(&members).await].broker.state;
         let end = state.store.max_offset(QUEUES[1], 0);

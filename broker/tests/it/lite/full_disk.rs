@@ -72,7 +72,7 @@ async fn no_change_is_confirmed_before_the_log_has_room_for_it() {
         let mapping = static_topics::mapping("broker-a", 1, &[4]);
         static_topics::create(&rig.admin, "1", mapping)
     };
-    // The second time, each finds its change in memory.
+    // In the second round, each request finds its change already in memory, and must still fail.
     for _ in 0..2 {
         let refused = client.change("COMPLETE_ADD", &["a"], Value::Null).await;
         assert!(!refused.is_success());

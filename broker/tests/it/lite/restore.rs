@@ -24,7 +24,7 @@ impl Backups {
         }
     }
 
-    /// Saves all that the broker has.
+    /// Backs up everything that the broker has stored.
     async fn add(&self, rig: &TestBroker) {
         let state = &rig.broker.state;
         let end = settled_log_end(&rig.broker);
@@ -37,7 +37,7 @@ impl Backups {
         .await;
     }
 
-    /// A directory for a [`TestBroker`].
+    /// Restores a backup into a new directory for a [`TestBroker`].
     async fn restore(&self, at_ms: Option<i64>) -> TempDir {
         let directory = tempfile::tempdir().unwrap();
         let store = directory.path().join("store");
@@ -53,7 +53,8 @@ fn keeps_subscriptions(config: &mut BrokerConfig) {
     config.lite_ttl_check_interval = 1;
 }
 
-/// The number of the parent's queues in a broker group, and the group that has noted it.
+/// Returns the number of queues that the parent's layout lists for this broker group, and the name
+/// of the group that wrote the layout.
 fn listed(rig: &TestBroker, group: &str) -> Option<(i32, String)> {
     let parent = rig.broker.state.metadata.topics.get("chat")?;
     let queues = parent.order_queue_layout.as_ref()?.queue_counts.as_ref()?;
@@ -73,7 +74,7 @@ fn settings(rig: &TestBroker) -> Value {
 async fn until_expiry_has_run(rig: &TestBroker) {
     let state = &rig.broker.state;
     state.pop_leases.wait_loaded().await;
-    // The same thread logs offsets.
+    // The expiry thread also logs offsets, so each logged offset shows that it has run.
     for offset in [0, 1, 0] {
         let end = state.state_log.end_offset();
         state.metadata.offsets.commit("other", "chat", 0, offset);
@@ -98,7 +99,7 @@ async fn a_consumer_continues_in_an_old_backup_where_it_was_at_that_time() {
     .await;
     backups.add(&rig).await;
 
-    // The files of that backup know nothing of the following.
+    // The following changes are not in the config files of the first backup.
     succeed(
         &rig.admin,
         group_request("G", &[(lite::SUB_MODEL, "Exclusive")]),
@@ -188,7 +189,8 @@ async fn a_read_only_copy_beside_its_original_takes_no_queue_from_it() {
 
     let copy = builder("broker-b", 4).directory(backups.restore(None).await);
     let copy = copy.start().await;
-    // Under the name of the original, the list would lose that group whenever it restarts.
+    // The copy must write the list under its own name. Under the original's name, the list would
+    // lose the original group whenever that group restarts.
     eventually("the copy has a list of its own", async || {
         listed(&copy, "broker-a") == Some((2, "broker-b".to_owned()))
     })

@@ -1,5 +1,5 @@
-//! The same for every gRPC method. Messages are written by their field numbers, so that any value
-//! can be in any field.
+//! The tenant isolation tests for every gRPC method. Messages are encoded by field number, so that
+//! a test can put any value into any field.
 
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http2::{self, SendRequest};
@@ -36,7 +36,8 @@ fn resource(number: u32, name: &str) -> Vec<u8> {
     nested(number, &[&text(2, name)])
 }
 
-/// The first field with this path of numbers; a number as its varint.
+/// Returns the first field at this path of field numbers. An integer is returned as its varint
+/// bytes.
 fn field<'a>(mut message: &'a [u8], path: &[u32]) -> Option<&'a [u8]> {
     let Some((wanted, rest)) = path.split_first() else {
         return Some(message);
@@ -71,7 +72,8 @@ impl GrpcUser {
         Self { connection, user }
     }
 
-    /// Returns the messages of the response, merged into one; of `Telemetry` only the first.
+    /// Returns the response messages, merged into one. For `Telemetry`, returns only the first
+    /// message.
     async fn call(&mut self, client: &str, method: &str, message: &[u8]) -> Vec<u8> {
         use base64::Engine as _;
         const DATE: &str = "20261223T120000Z";
@@ -123,7 +125,7 @@ fn is_ok(response: &[u8]) -> bool {
     field(response, &[1, 1]).is_some_and(|mut code| decode_varint(&mut code) == Ok(OK))
 }
 
-/// What the owner's gRPC client has got from the broker.
+/// The handles that the owner's gRPC client has received from the broker.
 #[derive(Default)]
 struct OwnersHandles {
     receipt: String,
@@ -131,8 +133,8 @@ struct OwnersHandles {
     recall: String,
 }
 
-/// Each method with a request for these names. Those that only tell where a topic is, or that the
-/// caller leaves, are served for all names and have `false`.
+/// Returns each method with a request for these names. The flag is `false` for methods that are
+/// served for any name, because they only look up a route or announce that the client leaves.
 fn calls(topic: &str, group: &str, handles: &OwnersHandles) -> Vec<(&'static str, bool, Vec<u8>)> {
     let both = [resource(1, group), resource(2, topic)].concat();
     let all = [integer(1, 1), text(2, "*")].concat();

@@ -1,7 +1,7 @@
-//! The pattern of LIKE: `%` stands for any text, `_` for one character.
+//! Patterns of the `LIKE` operator: `%` matches any text, and `_` one character.
 
-/// Longer patterns are refused: the time that one takes grows with its length times that of the
-/// text.
+/// Longer patterns are rejected, because matching time grows with the pattern's length times the
+/// text's length.
 pub(super) const MAX_PATTERN: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,9 +15,10 @@ enum SqlLikeToken {
 pub(super) struct SqlLikePattern(Vec<SqlLikeToken>);
 
 impl SqlLikePattern {
-    /// `None` if the escape character stands before another character than `%`, `_` and itself.
+    /// Compiles a pattern. Returns `None` if the escape character is not followed by `%`, `_` or
+    /// itself.
     pub(super) fn new(text: &str, escape: Option<char>) -> Option<Self> {
-        let mut pieces = Vec::with_capacity(text.len());
+        let mut tokens = Vec::with_capacity(text.len());
         let mut characters = text.chars();
         while let Some(character) = characters.next() {
             let literal = if Some(character) == escape {
@@ -25,23 +26,24 @@ impl SqlLikePattern {
                     .next()
                     .filter(|next| matches!(next, '%' | '_') || Some(*next) == escape)?
             } else if character == '%' {
-                pieces.push(SqlLikeToken::AnyText);
+                tokens.push(SqlLikeToken::AnyText);
                 continue;
             } else if character == '_' {
-                pieces.push(SqlLikeToken::Any);
+                tokens.push(SqlLikeToken::Any);
                 continue;
             } else {
                 character
             };
+
             let mut bytes = [0; 4];
-            pieces.extend(
+            tokens.extend(
                 literal
                     .encode_utf8(&mut bytes)
                     .bytes()
                     .map(SqlLikeToken::Byte),
             );
         }
-        Some(Self(pieces))
+        Some(Self(tokens))
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
@@ -49,45 +51,51 @@ impl SqlLikePattern {
     }
 
     pub(super) fn matches(&self, text: &[u8]) -> bool {
-        let pieces = &self.0;
-        let mut at = 0;
-        let mut piece = 0;
-        // Where to go on when the text behind the last `%` does not fit: one byte later.
-        let mut retry = None;
+        let tokens = &self.0;
+        let mut position = 0;
+        let mut token_index = 0;
+        // After a mismatch, matching resumes one byte after this text position, at the token that
+        // follows the last `%`.
+        let mut backtrack = None;
+
         loop {
-            let fits = match pieces.get(piece) {
-                None => at == text.len(),
+            let is_match = match tokens.get(token_index) {
+                None => position == text.len(),
                 Some(SqlLikeToken::AnyText) => {
-                    piece += 1;
-                    retry = Some((at, piece));
+                    token_index += 1;
+                    backtrack = Some((position, token_index));
                     continue;
                 }
-                Some(SqlLikeToken::Any) => at < text.len(),
-                Some(SqlLikeToken::Byte(byte)) => text.get(at) == Some(byte),
+                Some(SqlLikeToken::Any) => position < text.len(),
+                Some(SqlLikeToken::Byte(byte)) => text.get(position) == Some(byte),
             };
-            if !fits {
-                match retry {
-                    Some((from, behind)) if from < text.len() => {
-                        (at, piece) = (from + 1, behind);
-                        retry = Some((at, behind));
+
+            if !is_match {
+                match backtrack {
+                    Some((retry_position, retry_index)) if retry_position < text.len() => {
+                        position = retry_position + 1;
+                        token_index = retry_index;
+                        backtrack = Some((position, retry_index));
                         continue;
                     }
                     _ => return false,
                 }
             }
-            let Some(found) = pieces.get(piece) else {
+
+            let Some(token) = tokens.get(token_index) else {
                 return true;
             };
-            at += match found {
-                SqlLikeToken::Any => character_len(&text[at..]),
+            position += match token {
+                SqlLikeToken::Any => character_len(&text[position..]),
                 _ => 1,
             };
-            piece += 1;
+            token_index += 1;
         }
     }
 }
 
-/// Bytes of the first UTF-8 character; text that is none counts by bytes.
+/// The length in bytes of the first UTF-8 character. For invalid UTF-8, this is the first byte plus
+/// up to three continuation bytes.
 fn character_len(text: &[u8]) -> usize {
     let following = text.iter().skip(1).take(3);
     1 + following.take_while(|byte| **byte & 0xC0 == 0x80).count()

@@ -1,9 +1,9 @@
 //! SQL92 expressions over the properties of messages (upstream's module `filter`).
 //!
-//! An expression is parsed once and evaluated on the properties as they lie in the log, without
-//! allocation. It is three-valued: what is unknown at the end is not delivered. Grammar and results
-//! are upstream's, but where those never delivered what the expression asks for; docs/migration.md
-//! lists the differences.
+//! An expression is parsed once, and evaluated directly on the encoded properties in the log,
+//! without allocating. The logic is three-valued: a message for which the result is unknown is not
+//! delivered. Grammar and results match upstream's, except where upstream never delivered what the
+//! expression asks for; docs/migration.md lists the differences.
 
 mod like;
 mod number;
@@ -24,18 +24,19 @@ use self::number::SqlNumber;
 pub use self::parser::SqlSyntaxError;
 use super::ALLOCATION_BYTES;
 
-/// So many properties of an expression are searched for only once in each message.
+/// The number of an expression's properties whose values are cached, so that each is looked up only
+/// once per message.
 const CACHED_PROPERTIES: usize = 8;
 
-/// A condition that a message's properties meet or not.
+/// A parsed SQL92 condition on a message's properties.
 #[derive(Debug)]
 pub struct SqlExpression {
     root: SqlNode,
-    /// The properties that it names, each once.
+    /// One finder for each distinct property that the expression names.
     property_finders: Vec<MessagePropertyFinder>,
-    /// The first word that was not read ([`Self::first_ignored_word`]).
+    /// The first word of the ignored trailing text (see [`Self::first_ignored_word`]).
     first_unparsed_word: Option<String>,
-    /// The memory of `properties`.
+    /// The heap memory of `property_finders`.
     properties_bytes: usize,
 }
 
@@ -46,11 +47,11 @@ enum SqlNode {
     Bool(bool),
     Number(SqlNumber),
     Text(Box<[u8]>),
-    /// A property by its place in the expression's names.
+    /// A property, by its index in [`SqlExpression::property_finders`].
     Property(usize),
     /// A property with a minus sign.
     Negated(usize),
-    /// A property as a condition. Upstream never takes it for true, whatever its text
+    /// A property used as a condition. Upstream never treats it as true, whatever its value
     /// (`UnaryExpression.createBooleanCast`).
     Flag(usize),
     Not(Box<SqlNode>),
@@ -59,9 +60,10 @@ enum SqlNode {
     Compare(SqlComparisonOperator, Box<SqlNode>, Box<SqlNode>),
     Between(Box<SqlNode>, Box<SqlNode>, Box<SqlNode>),
     IsNull(Box<SqlNode>),
-    /// Sorted.
+    /// `IN`: the index of a property, and the sorted list of values.
     In(usize, Vec<Box<[u8]>>),
-    /// CONTAINS and its kin, or the same with NOT: both are false without a property.
+    /// `CONTAINS`, `STARTSWITH` or `ENDSWITH`, optionally with `NOT`. Either form is false if the
+    /// property is missing.
     Part {
         whole: Box<SqlNode>,
         part: SqlSubstringMatcher,
@@ -74,8 +76,8 @@ enum SqlNode {
 #[derive(Debug)]
 struct SqlLogicalOperands {
     operands: Vec<SqlNode>,
-    /// The one that decided last. It is tried first, because it will most likely decide about the
-    /// next message, too.
+    /// The index of the operand that last decided the result. It is evaluated first, because it is
+    /// the most likely to decide the result for the next message, too.
     last_decisive_index: AtomicUsize,
 }
 
@@ -95,7 +97,7 @@ enum SqlSubstringMatcher {
     End(Box<[u8]>),
 }
 
-/// What an operand is for one message.
+/// The value of an operand for one message.
 #[derive(Clone, Copy)]
 enum SqlValue<'m> {
     Null,
@@ -108,12 +110,13 @@ enum SqlValue<'m> {
 struct SqlEvaluationContext<'m> {
     finders: &'m [MessagePropertyFinder],
     properties: &'m [u8],
-    /// What was found. It is empty if the message does not have the property.
+    /// The values looked up so far, by property index. An empty value means that the message lacks
+    /// the property.
     cached_values: [Cell<Option<&'m [u8]>>; CACHED_PROPERTIES],
 }
 
 impl<'m> SqlEvaluationContext<'m> {
-    /// The text of a property; an empty one does not exist.
+    /// The value of the property with index `name`. An empty value is treated as missing.
     fn get(&self, name: usize) -> Option<&'m [u8]> {
         let find = || self.finders.get(name)?.find(self.properties);
         let Some(cell) = self.cached_values.get(name) else {
@@ -129,25 +132,25 @@ impl<'m> SqlEvaluationContext<'m> {
 }
 
 impl SqlExpression {
-    /// Reads an expression.
+    /// Parses an expression.
     pub fn parse(text: &str) -> Result<Self, SqlSyntaxError> {
         parser::parse(text)
     }
 
-    /// The word at which reading ended, if something is left behind a whole expression. Upstream
-    /// ignores the rest without a word, and a running consumer may depend on it.
+    /// The word at which parsing stopped, if text remains after a complete expression. Upstream
+    /// silently ignores such text, and existing consumers may depend on that.
     pub fn first_ignored_word(&self) -> Option<&str> {
         self.first_unparsed_word.as_deref()
     }
 
-    /// About how much memory it has allocated.
+    /// An estimate of the expression's heap memory.
     pub(super) fn heap_bytes(&self) -> usize {
         self.root.heap_bytes()
             + self.properties_bytes
             + self.first_ignored_word().map_or(0, str::len)
     }
 
-    /// Whether a message with these properties, as they are stored, is wanted.
+    /// Whether a message with these encoded properties satisfies the expression.
     pub fn matches(&self, properties: &[u8]) -> bool {
         let message = SqlEvaluationContext {
             finders: &self.property_finders,
@@ -159,7 +162,7 @@ impl SqlExpression {
 }
 
 impl SqlNode {
-    /// A condition's result; `None` is unknown.
+    /// Evaluates the node as a condition. `None` means unknown.
     fn evaluate<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> Option<bool> {
         match self {
             Self::Flag(name) => message.get(*name).map(|_| false),
@@ -167,7 +170,7 @@ impl SqlNode {
             Self::And(conditions) => conditions.evaluate(message, false),
             Self::Or(conditions) => conditions.evaluate(message, true),
             Self::Compare(operator, left, right) => match (&**left, &**right) {
-                // The usual comparisons, in few steps.
+                // Fast paths for the most common comparisons.
                 (Self::Property(name), Self::Text(text))
                     if *operator == SqlComparisonOperator::Equal =>
                 {
@@ -181,16 +184,18 @@ impl SqlNode {
             },
             Self::Between(value, low, high) => {
                 let value = value.value(message);
-                let above =
+                let is_above_low =
                     SqlComparisonOperator::GreaterOrEqual.compare(value, low.value(message));
-                if above == Some(false) {
-                    return above;
+                if is_above_low == Some(false) {
+                    return is_above_low;
                 }
-                let below = SqlComparisonOperator::LessOrEqual.compare(value, high.value(message));
-                if below == Some(false) {
-                    return below;
+
+                let is_below_high =
+                    SqlComparisonOperator::LessOrEqual.compare(value, high.value(message));
+                if is_below_high == Some(false) {
+                    return is_below_high;
                 }
-                above.and(below)
+                is_above_low.and(is_below_high)
             }
             Self::IsNull(value) => Some(matches!(value.value(message), SqlValue::Null)),
             Self::In(name, texts) => {
@@ -201,7 +206,7 @@ impl SqlNode {
                 let SqlValue::Text(whole) = whole.value(message) else {
                     return Some(false);
                 };
-                // Nothing is found in anything, with NOT as without (upstream
+                // An empty search text never matches, with or without NOT (upstream
                 // `ContainsExpression`).
                 Some(!part.text().is_empty() && part.is_in(whole) != *not)
             }
@@ -221,6 +226,7 @@ impl SqlNode {
         }
     }
 
+    /// Evaluates the node as an operand.
     fn value<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> SqlValue<'m> {
         match self {
             Self::Null => SqlValue::Null,
@@ -241,6 +247,7 @@ impl SqlNode {
     fn heap_bytes(&self) -> usize {
         let boxed = |node: &Self| ALLOCATION_BYTES + size_of::<Self>() + node.heap_bytes();
         let text = |text: &[u8]| ALLOCATION_BYTES + text.len();
+
         match self {
             Self::Null
             | Self::Bool(_)
@@ -250,16 +257,16 @@ impl SqlNode {
             | Self::Flag(_) => 0,
             Self::Text(value) => text(value),
             Self::Not(node) | Self::IsNull(node) => boxed(node),
-            Self::And(SqlLogicalOperands { operands: all, .. })
-            | Self::Or(SqlLogicalOperands { operands: all, .. }) => {
-                let parts: usize = all.iter().map(Self::heap_bytes).sum();
-                ALLOCATION_BYTES + size_of::<Self>() * all.capacity() + parts
+            Self::And(SqlLogicalOperands { operands, .. })
+            | Self::Or(SqlLogicalOperands { operands, .. }) => {
+                let operand_bytes: usize = operands.iter().map(Self::heap_bytes).sum();
+                ALLOCATION_BYTES + size_of::<Self>() * operands.capacity() + operand_bytes
             }
             Self::Compare(_, left, right) => boxed(left) + boxed(right),
             Self::Between(value, low, high) => boxed(value) + boxed(low) + boxed(high),
-            Self::In(_, all) => {
-                let texts: usize = all.iter().map(|value| text(value)).sum();
-                size_of::<Box<[u8]>>() * all.capacity() + texts
+            Self::In(_, values) => {
+                let value_bytes: usize = values.iter().map(|value| text(value)).sum();
+                size_of::<Box<[u8]>>() * values.capacity() + value_bytes
             }
             Self::Part { whole, part, .. } => {
                 boxed(whole) + size_of::<Finder<'_>>() + text(part.text())
@@ -268,7 +275,7 @@ impl SqlNode {
         }
     }
 
-    /// Whether this condition is true for no message at all.
+    /// Whether this condition cannot be true for any message.
     fn is_never_true(&self) -> bool {
         match self {
             Self::Flag(_) | Self::Null | Self::Bool(false) => true,
@@ -287,17 +294,20 @@ impl SqlLogicalOperands {
         }
     }
 
-    /// The result of AND (`decisive` false) or OR (true): one decisive condition decides, whatever
-    /// the others are. Else one that is unknown makes all unknown.
+    /// Evaluates AND (if `decisive` is false) or OR (if it is true).
+    ///
+    /// Any operand that equals `decisive` determines the result. Otherwise, the result is unknown
+    /// if any operand is unknown.
     fn evaluate<'m>(&'m self, message: &SqlEvaluationContext<'m>, decisive: bool) -> Option<bool> {
-        let likely = self.last_decisive_index.load(Relaxed);
+        let likely_index = self.last_decisive_index.load(Relaxed);
         let mut result = Some(!decisive);
-        let others = (0..self.operands.len()).filter(|at| *at != likely);
-        for at in std::iter::once(likely).chain(others) {
-            match self.operands[at].evaluate(message) {
+        let other_indexes = (0..self.operands.len()).filter(|index| *index != likely_index);
+
+        for index in std::iter::once(likely_index).chain(other_indexes) {
+            match self.operands[index].evaluate(message) {
                 Some(holds) if holds == decisive => {
-                    if at != likely {
-                        self.last_decisive_index.store(at, Relaxed);
+                    if index != likely_index {
+                        self.last_decisive_index.store(index, Relaxed);
                     }
                     return Some(decisive);
                 }
@@ -320,16 +330,19 @@ impl SqlComparisonOperator {
         }
     }
 
-    /// Upstream `ComparisonExpression`, but numbers are compared as numbers: it reads the property
-    /// in the type of the literal, where many do not fit.
+    /// Compares two values as upstream's `ComparisonExpression` does, except that numbers are
+    /// compared by value. Upstream parses the property as the literal's type, which many values do
+    /// not fit.
     fn compare(self, left: SqlValue<'_>, right: SqlValue<'_>) -> Option<bool> {
         if self != Self::Equal {
             return Some(self.accepts(left.number()?.compare(right.number()?)));
         }
+
         Some(match (left, right) {
             (SqlValue::Null, SqlValue::Null) => true,
             (SqlValue::Null, _) => return None,
-            // Not unknown: consumers may depend on `'us' <> region` for messages without a region.
+            // This is false rather than unknown, because consumers may depend on `'us' <> region`
+            // matching messages that have no region.
             (_, SqlValue::Null) => false,
             (SqlValue::Text(left), SqlValue::Text(right)) => left == right,
             (SqlValue::Bool(left), SqlValue::Bool(right)) => left == right,

@@ -1,4 +1,5 @@
-//! From text to an [`SqlExpression`]: upstream's grammar (`SelectorParser.jj`), with LIKE.
+//! Parses text into an [`SqlExpression`]. The grammar is upstream's (`SelectorParser.jj`), extended
+//! with LIKE.
 
 use std::cmp::Ordering;
 
@@ -12,66 +13,67 @@ use super::{
     SqlSubstringMatcher,
 };
 
-/// Longest expression; the pulls of some consumers carry theirs each time.
+/// Maximum length of an expression in bytes. Some consumers send their expression with every pull.
 const MAX_LENGTH: usize = 64 * 1024;
-/// Most levels of brackets, signs and chained comparisons: an expression is read and evaluated by
-/// recursion.
+/// Maximum nesting depth of brackets, signs and chained comparisons, because expressions are parsed
+/// and evaluated recursively.
 const MAX_DEPTH: usize = 64;
-/// Most properties of one expression: each message is searched for all of them.
+/// Maximum number of distinct properties in an expression, because each message is searched for all
+/// of them.
 const MAX_NAMES: usize = 256;
 
-/// Why a text is no expression.
+/// Why a text is not a valid expression.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SqlSyntaxError {
-    /// More than `MAX_LENGTH`.
+    /// The text is longer than `MAX_LENGTH`.
     #[error("the expression has {0} bytes, more than {MAX_LENGTH}")]
     TooLong(usize),
-    /// Deeper than `MAX_DEPTH`.
+    /// The expression is nested deeper than `MAX_DEPTH`.
     #[error("the expression is nested more than {MAX_DEPTH} levels deep")]
     TooDeep,
-    /// More than `MAX_NAMES`.
+    /// The expression names more than `MAX_NAMES` properties.
     #[error("the expression names more than {MAX_NAMES} properties")]
     TooManyNames,
-    /// Another word than the grammar wants.
+    /// The grammar does not allow this token at this position.
     #[error("expected {expected} at character {at}, found {found}")]
     Unexpected {
-        /// What may stand there.
+        /// What the grammar allows at this position.
         expected: &'static str,
-        /// What stands there.
+        /// The token that was found instead.
         found: String,
-        /// Where, from 1.
+        /// The position in characters, starting at 1.
         at: usize,
     },
-    /// Behind a property stands a word that is no operator.
+    /// A property is followed by a word that is not an operator.
     #[error("{0} is not an operator of SQL92 filters")]
     UnknownOperator(String),
-    /// A number that has no place in 64 bits.
+    /// A number does not fit into 64 bits.
     #[error("the number {0} is out of range")]
     OutOfRange(String),
-    /// `name < 'text'` and the like.
+    /// An operand of an ordering comparison is not a property or a number, as in `name < 'text'`.
     #[error(
         "only properties and numbers can be compared by <, <=, >, >= and BETWEEN; text and TRUE or FALSE only by = and <>"
     )]
     NoOrder,
-    /// `name = NULL`.
+    /// A value is compared with NULL, as in `name = NULL`.
     #[error("NULL cannot be compared; write IS NULL or IS NOT NULL")]
     NullOperand,
-    /// `TRUE = 5`.
+    /// A boolean is compared with a number or text, as in `TRUE = 5`.
     #[error("TRUE and FALSE cannot be compared with a number or text")]
     BoolOperand,
     /// The first value of BETWEEN is the larger one.
     #[error("the first value of BETWEEN must not be larger than the second")]
     Bounds,
-    /// `5 IN ('a')`.
+    /// The left operand of IN is not a property, as in `5 IN ('a')`.
     #[error("before IN stands the name of a property")]
     NotAName,
-    /// `-'text'`.
+    /// The operand of a minus sign is not a number or a property, as in `-'text'`.
     #[error("a minus sign belongs before a number or the name of a property")]
     Minus,
-    /// `5 AND …`.
+    /// A number or text is used as a condition, as in `5 AND …`.
     #[error("a number or text alone is no condition")]
     NoCondition,
-    /// A pattern of LIKE.
+    /// A LIKE pattern is too long, or its escape character is invalid or misplaced.
     #[error(
         "the pattern of LIKE must not exceed {MAX_PATTERN} bytes, and its escape character stands before %, _ or itself"
     )]
@@ -81,29 +83,30 @@ pub enum SqlSyntaxError {
 #[derive(Clone, Debug, PartialEq)]
 enum SqlToken<'t> {
     End,
-    /// A name or a word of the grammar.
+    /// A property name or a keyword.
     Word(&'t str),
     Number(SqlNumber),
     Text(String),
     Symbol(&'static str),
 }
 
-/// Words that cannot name a property. CONTAINS, STARTSWITH, ENDSWITH and LIKE can: they have a
-/// meaning only behind an operand.
+/// Keywords that cannot name a property. CONTAINS, STARTSWITH, ENDSWITH and LIKE are not reserved,
+/// because they are keywords only after an operand.
 const RESERVED: &[&str] = &[
     "NOT", "AND", "OR", "BETWEEN", "IN", "TRUE", "FALSE", "NULL", "IS",
 ];
-/// The longer ones first.
+/// Operators and punctuation. Longer symbols come first, so that `<=` is not read as `<`.
 const SYMBOLS: &[&str] = &["<>", "<=", ">=", "=", "<", ">", "(", ")", ",", "+", "-"];
 
+/// A recursive-descent parser with one token of lookahead.
 struct SqlParser<'t> {
     text: &'t str,
-    /// Where the rest begins, behind `token`.
+    /// The byte offset in `parse_text` of the unread input, just after `token`.
     position: usize,
     token_start: usize,
     token: SqlToken<'t>,
     property_names: Vec<Box<str>>,
-    /// Levels of recursion, and all links of chained comparisons.
+    /// The current recursion depth, plus the links of all chained comparisons so far.
     depth: usize,
 }
 
@@ -113,6 +116,7 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
     if text.len() > MAX_LENGTH {
         return Err(SqlSyntaxError::TooLong(text.len()));
     }
+
     let mut parser = SqlParser {
         text,
         position: 0,
@@ -121,29 +125,35 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
         property_names: Vec::new(),
         depth: 0,
     };
+
     parser.advance()?;
-    let root = condition(parser.or()?)?;
-    let ignored = (parser.token != SqlToken::End).then(|| parser.found());
-    match ignored {
-        Some(word) if root.is_never_true() => Err(SqlSyntaxError::UnknownOperator(word)),
-        first_ignored_word => Ok(SqlExpression {
-            root,
-            property_finders: parser
-                .property_names
-                .iter()
-                .map(|name| MessagePropertyFinder::new(name))
-                .collect(),
-            properties_bytes: parser
-                .property_names
-                .iter()
-                .map(|name| size_of::<MessagePropertyFinder>() + ALLOCATION_BYTES + name.len())
-                .sum(),
-            first_unparsed_word: first_ignored_word,
-        }),
-    }
+    let root = condition(parser.parse_or()?)?;
+
+    // Like upstream, ignore the text after a complete expression. But if that expression can never
+    // match, the next word was probably meant as an operator.
+    let first_unparsed_word = match (parser.token != SqlToken::End).then(|| parser.token_text()) {
+        Some(word) if root.is_never_true() => return Err(SqlSyntaxError::UnknownOperator(word)),
+        word => word,
+    };
+
+    let names = &parser.property_names;
+    let property_finders = names
+        .iter()
+        .map(|name| MessagePropertyFinder::new(name))
+        .collect();
+    let properties_bytes = names
+        .iter()
+        .map(|name| size_of::<MessagePropertyFinder>() + ALLOCATION_BYTES + name.len())
+        .sum();
+    Ok(SqlExpression {
+        root,
+        property_finders,
+        properties_bytes,
+        first_unparsed_word,
+    })
 }
 
-/// A property may stand for a condition, too.
+/// Converts a node that is used as a condition. A bare property is accepted as a boolean flag.
 fn condition(node: SqlNode) -> SqlParseResult {
     match node {
         SqlNode::Property(name) => Ok(SqlNode::Flag(name)),
@@ -154,14 +164,16 @@ fn condition(node: SqlNode) -> SqlParseResult {
     }
 }
 
-fn ordered(node: SqlNode) -> SqlParseResult<Box<SqlNode>> {
+/// Checks that a node can be an operand of `<`, `<=`, `>`, `>=` or BETWEEN.
+fn ordering_operand(node: SqlNode) -> SqlParseResult<Box<SqlNode>> {
     match node {
         SqlNode::Property(_) | SqlNode::Negated(_) | SqlNode::Number(_) => Ok(Box::new(node)),
         _ => Err(SqlSyntaxError::NoOrder),
     }
 }
 
-fn equal(mut left: SqlNode, right: SqlNode, differs: bool) -> SqlParseResult {
+/// Builds the node for `left = right`, or for `left <> right` if `is_inequality` is set.
+fn equality_node(mut left: SqlNode, right: SqlNode, is_inequality: bool) -> SqlParseResult {
     match (&left, &right) {
         (SqlNode::Null, _) | (_, SqlNode::Null) => return Err(SqlSyntaxError::NullOperand),
         (SqlNode::Bool(_), SqlNode::Number(_) | SqlNode::Text(_)) => {
@@ -169,139 +181,160 @@ fn equal(mut left: SqlNode, right: SqlNode, differs: bool) -> SqlParseResult {
         }
         _ => {}
     }
-    let mut not = differs;
-    // NOT binds tighter than `=`. Read so, `NOT region = 'us'` delivers nothing upstream, whatever
-    // the message: what it asks for is meant.
+
+    // NOT binds tighter than `=`, so upstream reads `NOT region = 'us'` as `(NOT region) = 'us'`,
+    // which matches no message. Read it as its author intends: `NOT (region = 'us')`.
+    let mut is_negated = is_inequality;
+    let is_compared_with_literal = matches!(right, SqlNode::Text(_))
+        || (!is_inequality && matches!(right, SqlNode::Number(_)));
     if let SqlNode::Not(flag) = &left
         && let SqlNode::Flag(name) = **flag
-        && (matches!(right, SqlNode::Text(_)) || !differs && matches!(right, SqlNode::Number(_)))
+        && is_compared_with_literal
     {
         left = SqlNode::Property(name);
-        not = !differs;
+        is_negated = !is_inequality;
     }
-    let equal = SqlNode::Compare(
+
+    let comparison = SqlNode::Compare(
         SqlComparisonOperator::Equal,
         Box::new(left),
         Box::new(right),
     );
-    Ok(if not {
-        SqlNode::Not(Box::new(equal))
-    } else {
-        equal
-    })
+    Ok(negate_if(is_negated, comparison))
 }
 
-fn between(value: SqlNode, low: SqlNode, high: SqlNode, not: bool) -> SqlParseResult {
+/// Wraps `node` in a NOT if `is_negated` is set.
+fn negate_if(is_negated: bool, node: SqlNode) -> SqlNode {
+    if is_negated {
+        SqlNode::Not(Box::new(node))
+    } else {
+        node
+    }
+}
+
+/// Builds a BETWEEN node. The caller applies a NOT; `is_negated` only disables the bounds check.
+fn between_node(value: SqlNode, low: SqlNode, high: SqlNode, is_negated: bool) -> SqlParseResult {
     if let (SqlNode::Number(low), SqlNode::Number(high)) = (&low, &high)
-        && !not
+        && !is_negated
         && low.compare(*high) == Ordering::Greater
-        // Upstream looks at plain numbers only.
+        // Upstream checks the bounds only if they are literals without a minus sign.
         && high.compare(SqlNumber::Whole(0)) != Ordering::Less
     {
         return Err(SqlSyntaxError::Bounds);
     }
+
     Ok(SqlNode::Between(
-        ordered(value)?,
-        ordered(low)?,
-        ordered(high)?,
+        ordering_operand(value)?,
+        ordering_operand(low)?,
+        ordering_operand(high)?,
     ))
 }
 
 impl<'t> SqlParser<'t> {
-    fn or(&mut self) -> SqlParseResult {
-        let first = self.and()?;
-        if !self.is("OR") {
+    fn parse_or(&mut self) -> SqlParseResult {
+        let first = self.parse_and()?;
+        if !self.is_at("OR") {
             return Ok(first);
         }
+
         let mut conditions = vec![condition(first)?];
         while self.take("OR")? {
-            conditions.push(condition(self.and()?)?);
+            conditions.push(condition(self.parse_and()?)?);
         }
         Ok(SqlNode::Or(SqlLogicalOperands::new(conditions)))
     }
 
-    fn and(&mut self) -> SqlParseResult {
-        let first = self.equality()?;
-        if !self.is("AND") {
+    fn parse_and(&mut self) -> SqlParseResult {
+        let first = self.parse_equality()?;
+        if !self.is_at("AND") {
             return Ok(first);
         }
+
         let mut conditions = vec![condition(first)?];
         while self.take("AND")? {
-            conditions.push(condition(self.equality()?)?);
+            conditions.push(condition(self.parse_equality()?)?);
         }
         Ok(SqlNode::And(SqlLogicalOperands::new(conditions)))
     }
 
-    fn equality(&mut self) -> SqlParseResult {
-        let mut left = self.comparison()?;
-        let mut chained = false;
+    fn parse_equality(&mut self) -> SqlParseResult {
+        let mut left = self.parse_comparison()?;
+        let mut is_chained = false;
+
         loop {
             left = if self.take("=")? {
-                equal(left, self.comparison()?, false)?
+                equality_node(left, self.parse_comparison()?, false)?
             } else if self.take("<>")? {
-                equal(left, self.comparison()?, true)?
+                equality_node(left, self.parse_comparison()?, true)?
             } else if self.take("IS")? {
-                let not = self.take("NOT")?;
+                let is_negated = self.take("NOT")?;
                 self.expect("NULL", "NULL or NOT NULL")?;
-                let is_null = SqlNode::IsNull(Box::new(left));
-                if not {
-                    SqlNode::Not(Box::new(is_null))
-                } else {
-                    is_null
-                }
+                negate_if(is_negated, SqlNode::IsNull(Box::new(left)))
             } else {
                 return Ok(left);
             };
-            if std::mem::replace(&mut chained, true) {
-                self.deeper()?;
+
+            // Each further link of a chain nests the tree one level deeper.
+            if is_chained {
+                self.descend()?;
             }
+            is_chained = true;
         }
     }
 
-    fn comparison(&mut self) -> SqlParseResult {
-        let mut left = self.unary()?;
-        let mut chained = false;
+    fn parse_comparison(&mut self) -> SqlParseResult {
+        let mut left = self.parse_unary()?;
+        let mut is_chained = false;
+
         loop {
-            let next = if let Some(operator) = self.operator()? {
-                let left = ordered(left)?;
-                SqlNode::Compare(operator, left, ordered(self.unary()?)?)
+            left = if let Some(operator) = self.take_ordering_operator()? {
+                SqlNode::Compare(
+                    operator,
+                    ordering_operand(left)?,
+                    ordering_operand(self.parse_unary()?)?,
+                )
             } else {
-                let not = self.take("NOT")?;
-                let part = self.part()?;
-                let found = if let Some(part) = part {
-                    let whole = Box::new(left);
-                    SqlNode::Part { whole, part, not }
+                let is_negated = self.take("NOT")?;
+                if let Some(matcher) = self.parse_substring_matcher()? {
+                    // This node applies NOT itself: both forms are false for a missing property.
+                    SqlNode::Part {
+                        whole: Box::new(left),
+                        part: matcher,
+                        not: is_negated,
+                    }
                 } else if self.take("BETWEEN")? {
-                    let low = self.unary()?;
+                    let low = self.parse_unary()?;
                     self.expect("AND", "AND")?;
-                    between(left, low, self.unary()?, not)?
+                    let high = self.parse_unary()?;
+                    negate_if(is_negated, between_node(left, low, high, is_negated)?)
                 } else if self.take("IN")? {
                     let SqlNode::Property(name) = left else {
                         return Err(SqlSyntaxError::NotAName);
                     };
-                    SqlNode::In(name, self.texts()?)
+                    negate_if(is_negated, SqlNode::In(name, self.parse_text_list()?))
                 } else if self.take("LIKE")? {
-                    SqlNode::Like(Box::new(left), self.pattern()?)
-                } else if not {
+                    negate_if(
+                        is_negated,
+                        SqlNode::Like(Box::new(left), self.parse_like_pattern()?),
+                    )
+                } else if is_negated {
                     let expected = "BETWEEN, IN, LIKE, CONTAINS, STARTSWITH or ENDSWITH after NOT";
                     return Err(self.unexpected(expected));
                 } else {
                     return Ok(left);
-                };
-                match found {
-                    SqlNode::Part { .. } => found,
-                    found if not => SqlNode::Not(Box::new(found)),
-                    found => found,
                 }
             };
-            left = next;
-            if std::mem::replace(&mut chained, true) {
-                self.deeper()?;
+
+            // Each further link of a chain nests the tree one level deeper.
+            if is_chained {
+                self.descend()?;
             }
+            is_chained = true;
         }
     }
 
-    fn operator(&mut self) -> SqlParseResult<Option<SqlComparisonOperator>> {
+    /// Consumes `<`, `<=`, `>` or `>=`, if it is the current token.
+    fn take_ordering_operator(&mut self) -> SqlParseResult<Option<SqlComparisonOperator>> {
         let operator = match self.token {
             SqlToken::Symbol("<") => SqlComparisonOperator::Less,
             SqlToken::Symbol("<=") => SqlComparisonOperator::LessOrEqual,
@@ -313,8 +346,9 @@ impl<'t> SqlParser<'t> {
         Ok(Some(operator))
     }
 
-    fn part(&mut self) -> SqlParseResult<Option<SqlSubstringMatcher>> {
-        let part: fn(String) -> SqlSubstringMatcher = if self.take("CONTAINS")? {
+    /// Parses CONTAINS, STARTSWITH or ENDSWITH and its text, if one of them is the current token.
+    fn parse_substring_matcher(&mut self) -> SqlParseResult<Option<SqlSubstringMatcher>> {
+        let new_matcher: fn(String) -> SqlSubstringMatcher = if self.take("CONTAINS")? {
             |text| SqlSubstringMatcher::Within(Box::new(Finder::new(&text).into_owned()))
         } else if self.take("STARTSWITH")? {
             |text| SqlSubstringMatcher::Start(text.into_bytes().into())
@@ -323,38 +357,42 @@ impl<'t> SqlParser<'t> {
         } else {
             return Ok(None);
         };
-        self.text().map(|text| Some(part(text)))
+        self.parse_text().map(|text| Some(new_matcher(text)))
     }
 
-    fn pattern(&mut self) -> SqlParseResult<SqlLikePattern> {
-        let pattern = self.text()?;
+    /// Parses the pattern of LIKE and its optional ESCAPE clause.
+    fn parse_like_pattern(&mut self) -> SqlParseResult<SqlLikePattern> {
+        let pattern = self.parse_text()?;
         let escape = if self.take("ESCAPE")? {
-            let text = self.text()?;
+            let text = self.parse_text()?;
             let mut characters = text.chars();
-            let escape = characters.next().filter(|_| characters.next().is_none());
-            Some(escape.ok_or(SqlSyntaxError::Pattern)?)
+            let (Some(escape), None) = (characters.next(), characters.next()) else {
+                return Err(SqlSyntaxError::Pattern);
+            };
+            Some(escape)
         } else {
             None
         };
+
         if pattern.len() > MAX_PATTERN {
             return Err(SqlSyntaxError::Pattern);
         }
         SqlLikePattern::new(&pattern, escape).ok_or(SqlSyntaxError::Pattern)
     }
 
-    /// The list of IN, sorted.
-    fn texts(&mut self) -> SqlParseResult<Vec<Box<[u8]>>> {
+    /// Parses the list of texts after IN, and sorts it.
+    fn parse_text_list(&mut self) -> SqlParseResult<Vec<Box<[u8]>>> {
         self.expect("(", "( after IN")?;
-        let mut texts = vec![self.text()?.into_bytes().into()];
+        let mut texts = vec![self.parse_text()?.into_bytes().into()];
         while self.take(",")? {
-            texts.push(self.text()?.into_bytes().into());
+            texts.push(self.parse_text()?.into_bytes().into());
         }
         self.expect(")", ", or )")?;
         texts.sort_unstable();
         Ok(texts)
     }
 
-    fn text(&mut self) -> SqlParseResult<String> {
+    fn parse_text(&mut self) -> SqlParseResult<String> {
         match &mut self.token {
             SqlToken::Text(text) => {
                 let text = std::mem::take(text);
@@ -365,32 +403,33 @@ impl<'t> SqlParser<'t> {
         }
     }
 
-    fn unary(&mut self) -> SqlParseResult {
-        self.deeper()?;
+    fn parse_unary(&mut self) -> SqlParseResult {
+        self.descend()?;
         let node = if self.take("+")? {
-            self.unary()?
+            self.parse_unary()?
         } else if self.take("-")? {
-            match self.unary()? {
+            match self.parse_unary()? {
                 SqlNode::Number(number) => SqlNode::Number(number.negated()),
                 SqlNode::Property(name) => SqlNode::Negated(name),
                 _ => return Err(SqlSyntaxError::Minus),
             }
         } else if self.take("NOT")? {
-            SqlNode::Not(Box::new(condition(self.unary()?)?))
+            SqlNode::Not(Box::new(condition(self.parse_unary()?)?))
         } else {
-            self.primary()?
+            self.parse_primary()?
         };
+
         self.depth -= 1;
         Ok(node)
     }
 
-    fn primary(&mut self) -> SqlParseResult {
+    fn parse_primary(&mut self) -> SqlParseResult {
         let node = match &mut self.token {
             SqlToken::Text(text) => SqlNode::Text(std::mem::take(text).into_bytes().into()),
             SqlToken::Number(number) => SqlNode::Number(*number),
             SqlToken::Symbol("(") => {
                 self.advance()?;
-                let inner = self.or()?;
+                let inner = self.parse_or()?;
                 self.expect(")", ")")?;
                 return Ok(inner);
             }
@@ -399,22 +438,25 @@ impl<'t> SqlParser<'t> {
             SqlToken::Word(word) if word.eq_ignore_ascii_case("NULL") => SqlNode::Null,
             SqlToken::Word(word) if !RESERVED.iter().any(|r| word.eq_ignore_ascii_case(r)) => {
                 let word = *word;
-                SqlNode::Property(self.name(word)?)
+                SqlNode::Property(self.intern_property(word)?)
             }
             _ => return Err(self.unexpected("a property, a value or (")),
         };
+
         self.advance()?;
         Ok(node)
     }
 
-    fn name(&mut self, name: &str) -> SqlParseResult<usize> {
-        if let Some(known) = self
+    /// Returns the index of a property in `property_names`, adding the property if it is new.
+    fn intern_property(&mut self, name: &str) -> SqlParseResult<usize> {
+        if let Some(index) = self
             .property_names
             .iter()
-            .position(|known| **known == *name)
+            .position(|other| **other == *name)
         {
-            return Ok(known);
+            return Ok(index);
         }
+
         if self.property_names.len() == MAX_NAMES {
             return Err(SqlSyntaxError::TooManyNames);
         }
@@ -422,7 +464,8 @@ impl<'t> SqlParser<'t> {
         Ok(self.property_names.len() - 1)
     }
 
-    fn deeper(&mut self) -> SqlParseResult<()> {
+    /// Enters one more level of nesting, or fails if that exceeds [`MAX_DEPTH`].
+    fn descend(&mut self) -> SqlParseResult<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(SqlSyntaxError::TooDeep);
@@ -430,21 +473,22 @@ impl<'t> SqlParser<'t> {
         Ok(())
     }
 
-    /// Whether the token is this word, in any case, or this symbol.
-    fn is(&self, word: &str) -> bool {
+    /// Whether the current token is this keyword (ignoring case) or this symbol.
+    fn is_at(&self, word: &str) -> bool {
         match self.token {
-            SqlToken::Word(found) => found.eq_ignore_ascii_case(word),
-            SqlToken::Symbol(found) => found == word,
+            SqlToken::Word(token) => token.eq_ignore_ascii_case(word),
+            SqlToken::Symbol(token) => token == word,
             _ => false,
         }
     }
 
+    /// Consumes the current token if it is this keyword or symbol, and returns whether it was.
     fn take(&mut self, word: &str) -> SqlParseResult<bool> {
-        let is = self.is(word);
-        if is {
+        let is_match = self.is_at(word);
+        if is_match {
             self.advance()?;
         }
-        Ok(is)
+        Ok(is_match)
     }
 
     fn expect(&mut self, word: &str, expected: &'static str) -> SqlParseResult<()> {
@@ -455,8 +499,8 @@ impl<'t> SqlParser<'t> {
         }
     }
 
-    /// The token as it is written.
-    fn found(&self) -> String {
+    /// The source text of the current token, for error messages.
+    fn token_text(&self) -> String {
         match self.token {
             SqlToken::End => "the end".to_owned(),
             _ => self.text[self.token_start..self.position].to_owned(),
@@ -466,35 +510,38 @@ impl<'t> SqlParser<'t> {
     fn unexpected(&self, expected: &'static str) -> SqlSyntaxError {
         SqlSyntaxError::Unexpected {
             expected,
-            found: self.found(),
+            found: self.token_text(),
             at: self.text[..self.token_start].chars().count() + 1,
         }
     }
 
-    /// Reads the next token. What lies behind the last one that the grammar looks at is not read at
-    /// all, as upstream.
+    /// Reads the next token. As in upstream, input after the last token that the grammar looks at
+    /// is never tokenized.
     fn advance(&mut self) -> SqlParseResult<()> {
-        self.skip();
+        self.skip_whitespace_and_comments();
         self.token_start = self.position;
+
         let rest = &self.text[self.position..];
         let Some(first) = rest.bytes().next() else {
             self.token = SqlToken::End;
             return Ok(());
         };
+
         let second = rest.as_bytes().get(1).copied().unwrap_or(0);
-        let (token, len) = if first.is_ascii_digit() || first == b'.' && second.is_ascii_digit() {
-            number(rest)?
+        let starts_number = first.is_ascii_digit() || (first == b'.' && second.is_ascii_digit());
+        let (token, len) = if starts_number {
+            lex_number(rest)?
         } else if first == b'\'' {
-            text(rest).ok_or_else(|| SqlSyntaxError::Unexpected {
+            lex_text(rest).ok_or_else(|| SqlSyntaxError::Unexpected {
                 expected: "a closing quote",
                 found: "the end".to_owned(),
                 at: self.text.chars().count() + 1,
             })?
-        } else if is_name(first) {
-            let len = rest
+        } else if is_name_start(first) {
+            let word_len = rest
                 .bytes()
-                .position(|byte| !is_name(byte) && !byte.is_ascii_digit());
-            let word = &rest[..len.unwrap_or(rest.len())];
+                .position(|byte| !is_name_start(byte) && !byte.is_ascii_digit());
+            let word = &rest[..word_len.unwrap_or(rest.len())];
             (SqlToken::Word(word), word.len())
         } else if let Some(symbol) = SYMBOLS.iter().find(|symbol| rest.starts_with(**symbol)) {
             (SqlToken::Symbol(symbol), symbol.len())
@@ -505,26 +552,28 @@ impl<'t> SqlParser<'t> {
                 at: self.text[..self.token_start].chars().count() + 1,
             });
         };
+
         self.token = token;
         self.position += len;
         Ok(())
     }
 
-    /// Passes spaces and comments. A line comment ends with its line: without that it is two minus
-    /// signs.
-    fn skip(&mut self) {
+    /// Skips whitespace and comments. A `--` comment must end with a line break; otherwise it is
+    /// read as two minus signs.
+    fn skip_whitespace_and_comments(&mut self) {
         loop {
             let rest = &self.text[self.position..];
-            let space = rest.trim_start_matches([' ', '\t', '\n', '\r', '\x0c']);
-            self.position += rest.len() - space.len();
-            let comment = if space.starts_with("--") {
-                space.find(['\n', '\r']).map(|end| end + 1)
-            } else if let Some(inner) = space.strip_prefix("/*") {
+            let trimmed = rest.trim_start_matches([' ', '\t', '\n', '\r', '\x0c']);
+            self.position += rest.len() - trimmed.len();
+            let comment_len = if trimmed.starts_with("--") {
+                trimmed.find(['\n', '\r']).map(|end| end + 1)
+            } else if let Some(inner) = trimmed.strip_prefix("/*") {
                 inner.find("*/").map(|end| end + "/**/".len())
             } else {
                 None
             };
-            match comment {
+
+            match comment_len {
                 Some(len) => self.position += len,
                 None => return,
             }
@@ -532,53 +581,61 @@ impl<'t> SqlParser<'t> {
     }
 }
 
-fn is_name(byte: u8) -> bool {
+/// Whether a name can begin with this byte. Later bytes may also be digits.
+fn is_name_start(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || matches!(byte, b'_' | b'$')
 }
 
-/// `5`, `5L`, `5.`, `.5`, `5.5E10`.
-fn number(rest: &str) -> SqlParseResult<(SqlToken<'_>, usize)> {
-    let digits = |at: usize| {
-        let rest = rest.as_bytes().get(at..).unwrap_or_default();
-        rest.iter().take_while(|byte| byte.is_ascii_digit()).count()
+/// Reads the number at the start of `rest`, such as `5`, `5L`, `5.`, `.5` or `5.5E10`. Returns its
+/// token and its length in bytes.
+fn lex_number(rest: &str) -> SqlParseResult<(SqlToken<'_>, usize)> {
+    let count_digits = |index: usize| {
+        let tail = rest.as_bytes().get(index..).unwrap_or_default();
+        tail.iter().take_while(|byte| byte.is_ascii_digit()).count()
     };
-    let byte = |at: usize| rest.as_bytes().get(at).copied().unwrap_or(0);
-    let whole = digits(0);
-    let mut len = whole;
-    if byte(len) == b'.' {
-        len += 1 + digits(len + 1);
+    let byte_at = |index: usize| rest.as_bytes().get(index).copied().unwrap_or(0);
+
+    // Find the end of the integer part, the fraction and the exponent.
+    let integer_len = count_digits(0);
+    let mut len = integer_len;
+    if byte_at(len) == b'.' {
+        len += 1 + count_digits(len + 1);
     }
-    if matches!(byte(len), b'e' | b'E') {
-        let sign = usize::from(matches!(byte(len + 1), b'+' | b'-'));
-        let exponent = digits(len + 1 + sign);
-        if exponent > 0 {
-            len += 1 + sign + exponent;
+    if matches!(byte_at(len), b'e' | b'E') {
+        let sign_len = usize::from(matches!(byte_at(len + 1), b'+' | b'-'));
+        let exponent_len = count_digits(len + 1 + sign_len);
+        if exponent_len > 0 {
+            len += 1 + sign_len + exponent_len;
         }
     }
+
     let literal = &rest[..len];
     let out_of_range = || SqlSyntaxError::OutOfRange(literal.to_owned());
-    if len == whole {
+    if len == integer_len {
         let number = literal.parse().map_err(|_| out_of_range())?;
-        let suffix = usize::from(matches!(byte(len), b'l' | b'L'));
-        return Ok((SqlToken::Number(SqlNumber::Whole(number)), len + suffix));
+        let suffix_len = usize::from(matches!(byte_at(len), b'l' | b'L'));
+        return Ok((SqlToken::Number(SqlNumber::Whole(number)), len + suffix_len));
     }
+
+    // A decimal is out of range if it overflows to infinity or underflows to zero.
     let number: f64 = literal.parse().map_err(|_| out_of_range())?;
     let mantissa = literal.split(['e', 'E']).next().unwrap_or_default();
     let is_zero = mantissa.bytes().all(|byte| matches!(byte, b'0' | b'.'));
-    if number.is_infinite() || number == 0.0 && !is_zero {
+    if number.is_infinite() || (number == 0.0 && !is_zero) {
         return Err(out_of_range());
     }
     Ok((SqlToken::Number(SqlNumber::Decimal(number)), len))
 }
 
-/// The text up to its closing quote, and how long it is written.
-fn text(rest: &str) -> Option<(SqlToken<'_>, usize)> {
-    let mut at = 1;
+/// Reads the quoted text at the start of `rest`, in which `''` stands for one quote. Returns its
+/// token and its length in bytes including the quotes, or `None` if the closing quote is missing.
+fn lex_text(rest: &str) -> Option<(SqlToken<'_>, usize)> {
+    let mut end = 1;
     loop {
-        at += rest[at..].find('\'')? + 1;
-        if !rest[at..].starts_with('\'') {
-            return Some((SqlToken::Text(rest[1..at - 1].replace("''", "'")), at));
+        end += rest[end..].find('\'')? + 1;
+        if !rest[end..].starts_with('\'') {
+            return Some((SqlToken::Text(rest[1..end - 1].replace("''", "'")), end));
         }
-        at += 1;
+        end += 1;
     }
 }

@@ -13,7 +13,8 @@ fn properties<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Vec<u8
     text
 }
 
-/// Whether the message is delivered, or that the expression is refused.
+/// Evaluates `expression` against `message`, a list of `name=value` pairs. Returns "delivered",
+/// "not delivered", or "refused" if the expression does not parse.
 fn result(expression: &str, message: &str) -> &'static str {
     let pairs = message.split(' ').filter_map(|pair| pair.split_once('='));
     match SqlExpression::parse(expression) {
@@ -23,8 +24,8 @@ fn result(expression: &str, message: &str) -> &'static str {
     }
 }
 
-/// What upstream's filter of 5.3.3 answered: each line is its result, the expression, and the
-/// properties of the message.
+/// Compares with results recorded from the filter of Apache RocketMQ 5.3.3. Each line has the
+/// result, the expression, and the properties of the message.
 #[test]
 fn results_are_those_of_upstream() {
     for line in include_str!("upstream.tsv").lines() {
@@ -40,8 +41,8 @@ fn results_are_those_of_upstream() {
     }
 }
 
-/// The differences from upstream, which docs/migration.md lists: there, none of these is delivered,
-/// or the expression is refused.
+/// Covers the differences that docs/migration.md lists. In each of these cases, upstream either
+/// does not deliver the message or rejects the expression.
 #[test]
 fn what_upstream_never_delivers_is_delivered_when_the_expression_asks_for_it() {
     for (expression, message) in [
@@ -91,7 +92,7 @@ fn what_follows_a_whole_expression_is_ignored_and_can_be_told() {
             .first_ignored_word(),
         None
     );
-    // This one could never deliver anything.
+    // An unknown operator is rejected, because the expression could never match a message.
     let error = SqlExpression::parse("name REGEXP 'ab.*'").unwrap_err();
     assert_eq!(error, SqlSyntaxError::UnknownOperator("REGEXP".into()));
 }
@@ -209,7 +210,7 @@ impl ReferenceCondition {
         }
     }
 
-    /// An OR within an AND.
+    /// Formats the condition as an operand of AND, where an OR needs parentheses.
     fn bracketed(&self) -> String {
         match self {
             Self::Or(..) => format!("({})", self.write()),
@@ -217,8 +218,8 @@ impl ReferenceCondition {
         }
     }
 
-    /// The slow reference: 0 false, 1 unknown, 2 true. AND is the smaller, OR the larger one, NOT
-    /// the distance from true.
+    /// Evaluates the condition in three-valued logic: 0 is false, 1 unknown and 2 true. AND is the
+    /// minimum of its operands, OR the maximum, and NOT is 2 minus its operand.
     fn truth(&self, message: &BTreeMap<&str, String>) -> u8 {
         let from = |holds: Option<bool>| holds.map_or(1, |holds| if holds { 2 } else { 0 });
         let number = |name: &str| -> Option<i64> {

@@ -1,8 +1,9 @@
 //! Consumer offsets of light queues, of which there may be millions.
 //!
-//! Such an offset has a cell like any other only while there is more to know than its value: it is
-//! not logged yet, or a reset waits. Then it becomes *idle*, and is a number in a compact map. It
-//! is never in both places, and moves only while the table of cells is locked for writing.
+//! Such an offset has a *cell* (its own locked entry), like any other offset, only while it has
+//! more state than its value: for example, while it is not in the state log yet, or a reset is
+//! pending. Afterwards it becomes *idle*, and is stored as a plain number in a compact map. An
+//! offset is never in both places, and moves only while the table of cells is locked for writing.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -13,28 +14,29 @@ use store::LightQueueMap;
 
 use super::{ConsumerGroupTopicOffsets, ConsumerGroupTopicOffsetsMutex, ConsumerOffsetManager};
 
-/// With more idle offsets than this, the JSON file and the response to 43 leave them out while the
-/// state log has them. It is the number of light queues that Apache's broker allowed before 5.5.
+/// If there are more light queue offsets than this, and the state log has them, they are omitted
+/// from the JSON file and from the response to GET_ALL_CONSUMER_OFFSET (43). This is the number of
+/// light queues that Apache's broker allowed before 5.5.
 const MAX_EXPORTED: usize = 20_000;
-/// Cells that could not become idle are looked at again in turn, this many in each round.
+/// How many cells that could not become idle earlier are retried in each round, oldest first.
 const RETRIED_CELLS: usize = 4096;
-/// Cells or offsets that are handled under a lock at once.
+/// How many cells or offsets are handled for each acquisition of a lock.
 const PAGE: usize = 512;
 
-/// By group.
+/// The offsets of light queues, by group and then by queue.
 pub(super) type LightQueueOffsetsByGroup = HashMap<Box<str>, LightQueueMap<i64>>;
 
-/// Groups and light queues that have a cell.
+/// The `(group, light queue)` pairs that have a cell, and are waiting to become idle.
 #[derive(Debug, Default)]
 pub(super) struct LightQueueOffsetCompactionQueue {
     new_keys: Vec<(Box<str>, Box<str>)>,
     keys_to_retry: VecDeque<(Box<str>, Box<str>)>,
 }
 
-/// Where the offsets of a group on a topic are.
+/// Where the offsets of a group on a topic are stored.
 pub(super) enum FullOrCompactConsumerOffsets {
     Cell(Arc<ConsumerGroupTopicOffsetsMutex>),
-    /// The offset of queue 0, if there is one.
+    /// There is no cell. Holds the idle offset of queue 0, if there is one.
     Idle(Option<i64>),
 }
 
@@ -43,7 +45,7 @@ pub(super) fn is_lite_queue_of(queue: &str, topic: &str) -> bool {
     parse_queue_name(queue).is_some_and(|(parent, _)| parent == topic)
 }
 
-/// Sets an offset, or removes it if it is negative.
+/// Sets an idle offset, or removes it if `offset` is negative.
 pub(super) fn set_idle(
     table: &mut LightQueueOffsetsByGroup,
     group: &str,
@@ -77,38 +79,43 @@ fn count(table: &LightQueueOffsetsByGroup) -> usize {
 }
 
 impl ConsumerGroupTopicOffsets {
-    /// The value that says everything about these offsets, or -1 if there is nothing to say.
+    /// The single offset that can replace this cell, or -1 if the cell is empty. Returns `None` if
+    /// the cell has more state than an idle offset can represent.
     pub(super) fn as_idle(&self) -> Option<i64> {
         let offset = self.committed.get(&0).copied().unwrap_or(-1);
-        let is_idle = self.committed.keys().all(|id| *id == 0)
-            && self
-                .pulled
-                .iter()
-                .all(|(id, pulled)| *id == 0 && *pulled <= offset.max(0))
-            && self.pending_resets.is_empty()
+        let has_only_queue_zero = self.committed.keys().all(|id| *id == 0);
+        let has_committed_all_pulls = self
+            .pulled
+            .iter()
+            .all(|(id, pulled)| *id == 0 && *pulled <= offset.max(0));
+        let has_nothing_pending = self.pending_resets.is_empty()
             && self.master_offsets_at_slave_commit.is_empty()
             && self.queue_ids_pending_state_log.is_empty();
-        is_idle.then_some(offset)
+        (has_only_queue_zero && has_committed_all_pulls && has_nothing_pending).then_some(offset)
     }
 }
 
 impl ConsumerOffsetManager {
+    /// Looks up the offsets of a group on a topic, without creating a cell.
     #[inline]
     pub(super) fn place(&self, group: &str, topic: &str) -> FullOrCompactConsumerOffsets {
         let groups = self.offsets_by_group.read();
         match groups.get(group).and_then(|topics| topics.get(topic)) {
             Some(cell) => FullOrCompactConsumerOffsets::Cell(Arc::clone(cell)),
             None => {
-                let idle = self.compact_light_queue_offsets.read();
+                let idle_offsets = self.compact_light_queue_offsets.read();
                 FullOrCompactConsumerOffsets::Idle(
-                    idle.get(group).and_then(|of| of.get(topic)).copied(),
+                    idle_offsets
+                        .get(group)
+                        .and_then(|queues| queues.get(topic))
+                        .copied(),
                 )
             }
         }
     }
 
-    /// A new cell, with the idle offset if there is one. The table of cells must be locked for
-    /// writing.
+    /// Creates a cell, and moves the idle offset into it if there is one. The table of cells must
+    /// be locked for writing.
     pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<ConsumerGroupTopicOffsetsMutex> {
         let cell = ConsumerGroupTopicOffsetsMutex::default();
         if store::is_light_queue(topic) {
@@ -116,23 +123,26 @@ impl ConsumerOffsetManager {
                 .lock()
                 .new_keys
                 .push((group.into(), topic.into()));
-            let idle = take_idle(&mut self.compact_light_queue_offsets.write(), group, topic);
+
+            let idle_offset =
+                take_idle(&mut self.compact_light_queue_offsets.write(), group, topic);
             cell.offsets
                 .lock()
                 .committed
-                .extend(idle.map(|offset| (0, offset)));
-            let new = usize::from(idle.is_none());
-            self.counts
-                .on_light_queues
-                .fetch_add(new, Ordering::Relaxed);
+                .extend(idle_offset.map(|offset| (0, offset)));
+
+            if idle_offset.is_none() {
+                self.counts.on_light_queues.fetch_add(1, Ordering::Relaxed);
+            }
         } else {
             self.counts.on_topics.fetch_add(1, Ordering::Relaxed);
         }
+
         Arc::new(cell)
     }
 
-    /// Gives a cell to each idle offset that `select` accepts by queue and value. They keep it
-    /// while the result lives.
+    /// Creates a cell for each idle offset whose queue and value `select` accepts. The cells cannot
+    /// become idle again until the returned vector is dropped.
     pub(super) fn activate(
         &self,
         select: impl Fn(&str, i64) -> bool,
@@ -148,18 +158,20 @@ impl ConsumerOffsetManager {
             .collect()
     }
 
-    /// Makes the offsets of light queues idle that need no cell any more. Only the state log calls
-    /// this, so that it does not happen while the log reads or replaces all offsets.
+    /// Makes light queue offsets idle once they no longer need a cell. Only the state log calls
+    /// this, so it never runs while the state log reads or replaces all offsets.
     pub(crate) fn release_light_cells(&self) {
         let keys = {
             let LightQueueOffsetCompactionQueue {
-                new_keys: new,
-                keys_to_retry: still_in_use,
+                new_keys,
+                keys_to_retry,
             } = &mut *self.light_queue_compaction_queue.lock();
-            let mut keys = std::mem::take(new);
-            keys.extend(still_in_use.drain(..still_in_use.len().min(RETRIED_CELLS)));
+            let retry_count = keys_to_retry.len().min(RETRIED_CELLS);
+            let mut keys = std::mem::take(new_keys);
+            keys.extend(keys_to_retry.drain(..retry_count));
             keys
         };
+
         for page in keys.chunks(PAGE) {
             let mut groups = self.offsets_by_group.write();
             for (group, queue) in page {
@@ -169,15 +181,22 @@ impl ConsumerOffsetManager {
                 let Some(cell) = topics.get(queue) else {
                     continue;
                 };
-                let is_used = Arc::strong_count(cell) > 1;
-                let idle = (!is_used).then(|| cell.offsets.lock().as_idle());
-                let Some(offset) = idle.flatten() else {
+
+                // A cell that is still referenced elsewhere, or has pending state, is retried later.
+                let is_in_use = Arc::strong_count(cell) > 1;
+                let idle_offset = if is_in_use {
+                    None
+                } else {
+                    cell.offsets.lock().as_idle()
+                };
+                let Some(offset) = idle_offset else {
                     self.light_queue_compaction_queue
                         .lock()
                         .keys_to_retry
                         .push_back((group.clone(), queue.clone()));
                     continue;
                 };
+
                 set_idle(
                     &mut self.compact_light_queue_offsets.write(),
                     group,
@@ -192,9 +211,10 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Calls `each` with a group and some of its idle offsets, by the full name of the queue.
-    /// Commits go on meanwhile; those offsets have cells afterwards.
-    pub(crate) fn visit_idle(&self, mut each: impl FnMut(&str, Vec<(String, i64)>)) {
+    /// Visits all idle offsets in pages. `visit` receives a group and one page of its offsets, each
+    /// with the full name of its queue. Commits continue meanwhile; an offset that is committed has
+    /// a cell afterwards.
+    pub(crate) fn visit_idle(&self, mut visit: impl FnMut(&str, Vec<(String, i64)>)) {
         let mut keys = Vec::new();
         for (group, queues) in self.compact_light_queue_offsets.read().iter() {
             keys.extend(
@@ -204,68 +224,85 @@ impl ConsumerOffsetManager {
             );
         }
         keys.sort();
+
+        // The lock is released between pages.
         for (group, parent) in &keys {
             let mut cursor = Some(0);
-            while let Some(at) = cursor {
+            while let Some(position) = cursor {
                 let mut page = Vec::new();
                 cursor = self
                     .compact_light_queue_offsets
                     .read()
                     .get(group)
                     .and_then(|queues| {
-                        queues.visit_page(parent, at, PAGE, |queue, offset| {
+                        queues.visit_page(parent, position, PAGE, |queue, offset| {
                             page.push((queue.to_owned(), *offset));
                         })
                     });
-                each(group, page);
+                visit(group, page);
             }
         }
     }
 
-    /// Removes the offsets of all groups on these lite queues, so that this reaches the state log.
+    /// Removes the offsets of all groups on these lite queues, and queues the removals for the
+    /// state log.
     pub(crate) fn remove_lite_queues(&self, queues: &[&str]) {
+        for group in &self.groups_on_parents_of(queues) {
+            for queue in queues {
+                if matches!(
+                    self.place(group, queue),
+                    FullOrCompactConsumerOffsets::Idle(None)
+                ) {
+                    continue;
+                }
+
+                let cell = self.cell_or_insert(group, queue);
+                let mut offsets = cell.offsets.lock();
+                offsets.committed.clear();
+                offsets.pulled.clear();
+                offsets.pending_resets.clear();
+                self.mark_unlogged((group, queue), &mut offsets, 0);
+                drop(offsets);
+                self.changed_backwards();
+            }
+        }
+    }
+
+    /// The groups that have an offset on any lite topic of the parent topics of these lite queues.
+    fn groups_on_parents_of(&self, queues: &[&str]) -> BTreeSet<Box<str>> {
         let parents: BTreeSet<&str> = queues
             .iter()
             .filter_map(|queue| Some(parse_queue_name(queue)?.0))
             .collect();
+
+        // Groups with idle offsets.
         let mut groups = BTreeSet::new();
-        for (group, idle) in self.compact_light_queue_offsets.read().iter() {
-            if idle.parents().any(|parent| parents.contains(parent)) {
+        for (group, idle_offsets) in self.compact_light_queue_offsets.read().iter() {
+            if idle_offsets
+                .parents()
+                .any(|parent| parents.contains(parent))
+            {
                 groups.insert(group.clone());
             }
         }
+
+        // Groups with cells.
         let keys = self.light_queue_compaction_queue.lock();
         for (group, queue) in keys.new_keys.iter().chain(&keys.keys_to_retry) {
-            let is_of_parent = |(parent, _)| parents.contains(parent);
-            if parse_queue_name(queue).is_some_and(is_of_parent) && !groups.contains(group) {
+            let has_selected_parent =
+                parse_queue_name(queue).is_some_and(|(parent, _)| parents.contains(parent));
+            if has_selected_parent && !groups.contains(group) {
                 groups.insert(group.clone());
             }
         }
-        drop(keys);
-        for group in &groups {
-            for queue in queues {
-                if !matches!(
-                    self.place(group, queue),
-                    FullOrCompactConsumerOffsets::Idle(None)
-                ) {
-                    let cell = self.cell_or_insert(group, queue);
-                    let mut offsets = cell.offsets.lock();
-                    offsets.committed.clear();
-                    offsets.pulled.clear();
-                    offsets.pending_resets.clear();
-                    self.mark_unlogged((group, queue), &mut offsets, 0);
-                    drop(offsets);
-                    self.changed_backwards();
-                }
-            }
-        }
+        groups
     }
 
     /// Number of consumer offsets on light queues, of all groups. It is approximate while they
     /// change.
     pub fn light_offset_count(&self) -> usize {
-        let idle = count(&self.compact_light_queue_offsets.read());
-        idle + self.light_cell_count()
+        let idle_count = count(&self.compact_light_queue_offsets.read());
+        idle_count + self.light_cell_count()
     }
 
     pub(super) fn light_cell_count(&self) -> usize {
@@ -278,7 +315,7 @@ impl ConsumerOffsetManager {
         self.uses_state_log.store(is_logged, Ordering::Relaxed);
     }
 
-    /// Makes the file have all offsets of light queues from now on, however many they are.
+    /// From now on, writes all light queue offsets to the file, regardless of their number.
     pub fn export_light_offsets(&self) {
         self.exports_light_queue_offsets
             .store(true, Ordering::Relaxed);
@@ -293,7 +330,7 @@ impl ConsumerOffsetManager {
     }
 }
 
-/// Drops the entries that stand for a removed offset.
+/// Removes the entries with a negative value, which marks a deleted offset.
 pub(super) fn remove_deleted(table: &mut LightQueueOffsetsByGroup) {
     table.retain(|_, queues| {
         let mut deleted = Vec::new();

@@ -1,5 +1,5 @@
-//! Limits the number of consumer offsets. Only requests that would add one ask here, so what a file,
-//! the log or a master brings is always taken.
+//! Limits the number of consumer offsets. Only client requests that would add an offset are
+//! checked; offsets from a file, the state log or a master are always accepted.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,15 +10,15 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use super::ConsumerOffsetManager;
 use super::light::FullOrCompactConsumerOffsets;
 
-/// Pairs of a group and a topic that have offsets. New ones count at once, all other changes after
-/// [`ConsumerOffsetManager::recount`].
+/// The number of `(group, topic)` pairs that have offsets. New pairs are counted immediately, and
+/// all other changes only by [`ConsumerOffsetManager::recount`].
 #[derive(Debug, Default)]
 pub(super) struct ConsumerOffsetCounts {
     pub(super) on_topics: AtomicUsize,
     pub(super) on_light_queues: AtomicUsize,
 }
 
-/// A group cannot begin to consume a topic.
+/// A group cannot start consuming a topic, because the limit of consumer offsets is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this broker keeps offsets for {limit} pairs of a consumer group and a topic ({key}): delete groups that are not used, or raise the limit"
@@ -33,12 +33,12 @@ fn has_reached(count: &AtomicUsize, limit: i32) -> bool {
 }
 
 impl ConsumerOffsetManager {
-    /// Checks that this group has offsets on the topic, or may get them. Its retry topic is always
-    /// allowed, because its messages would be stuck otherwise.
+    /// Checks that the group already has offsets on the topic, or that there is room for them. The
+    /// group's retry topic is always allowed, because its messages would be stuck otherwise.
     ///
     /// # Errors
     ///
-    /// If `maxConsumerOffsets` is reached, or `maxLmqConsumerOffsets` for a light queue.
+    /// Fails if `maxConsumerOffsets` is reached, or `maxLmqConsumerOffsets` for a light queue.
     #[inline]
     pub fn check_room(
         &self,
@@ -69,8 +69,9 @@ impl ConsumerOffsetManager {
             let limit = config.max_consumer_offsets;
             (&self.counts.on_topics, "maxConsumerOffsets", limit)
         };
-        let place = self.place(group, topic);
-        let is_new = matches!(place, FullOrCompactConsumerOffsets::Idle(None));
+
+        let location = self.place(group, topic);
+        let is_new = matches!(location, FullOrCompactConsumerOffsets::Idle(None));
         let is_retry = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) == Some(group);
         if is_new && !is_retry && has_reached(count, limit) {
             return Err(TooManyConsumerOffsets { key, limit });
@@ -78,7 +79,8 @@ impl ConsumerOffsetManager {
         Ok(())
     }
 
-    /// Counts the offsets for [`Self::check_room`]. It takes time in proportion to the groups.
+    /// Recounts the offsets for [`Self::check_room`]. The time taken is proportional to the number
+    /// of groups.
     pub fn recount(&self) {
         let groups = self.offsets_by_group.read();
         let cells: usize = groups.values().map(HashMap::len).sum();

@@ -1,4 +1,4 @@
-//! Consumer offsets on their way into the state log, and out of it.
+//! Writes consumer offsets to the state log, and applies the offsets that are read from it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -16,12 +16,13 @@ pub(crate) struct ConsumerOffsetStateLogRow {
     pub(crate) topic: String,
     /// Queue id and offset; `None` removes the offset.
     pub(crate) queues: Vec<(i32, Option<i64>)>,
-    /// Those of the queues whose offset is the target of a reset that no consumer has taken yet.
+    /// The queues in `queues` whose offset is the target of a reset that no consumer has received
+    /// yet.
     #[serde(rename = "resets", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) reset_queue_ids: Vec<i32>,
 }
 
-/// What some records of the log say about one queue.
+/// The offset of one queue according to the state log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StateLogConsumerOffset {
     pub(crate) offset: Option<i64>,
@@ -29,7 +30,7 @@ pub(crate) struct StateLogConsumerOffset {
 }
 
 impl StateLogConsumerOffset {
-    /// From a value of [`StateLogOffsetTable::light_queues`].
+    /// Converts a value of [`StateLogOffsetTable::light_queues`].
     fn of_light(offset: i64) -> Self {
         Self {
             offset: (offset >= 0).then_some(offset),
@@ -38,20 +39,23 @@ impl StateLogConsumerOffset {
     }
 }
 
-/// What some records of the log say about offsets.
+/// The offsets that result from a sequence of state log records.
 #[derive(Debug, Default)]
 pub(crate) struct StateLogOffsetTable {
-    /// By group, topic and queue id.
+    /// All offsets that are not in [`Self::light_queues`], by group, topic and queue id.
     by_group_topic_queue: HashMap<String, HashMap<String, BTreeMap<i32, StateLogConsumerOffset>>>,
-    /// Those of light queues that can be idle; [`NO_OFFSET`] if they are removed.
+    /// The light queue offsets that can be idle. [`NO_OFFSET`] marks a removed offset.
     pub(super) light_queues: LightQueueOffsetsByGroup,
 }
 
 impl StateLogOffsetTable {
+    /// Applies a row, replacing earlier offsets of the same queues.
     pub(crate) fn push(&mut self, row: ConsumerOffsetStateLogRow) {
-        let mut others = Vec::new();
+        let mut regular_offsets = Vec::new();
         for (queue_id, offset) in row.queues {
             let is_reset_pending = row.reset_queue_ids.contains(&queue_id);
+
+            // A light queue's offset is stored compactly, unless a reset is pending.
             if queue_id == 0 && store::is_light_queue(&row.topic) {
                 if !is_reset_pending {
                     self.push_light(&row.group, &row.topic, offset.unwrap_or(NO_OFFSET));
@@ -59,27 +63,30 @@ impl StateLogOffsetTable {
                 }
                 take_idle(&mut self.light_queues, &row.group, &row.topic);
             }
+
             let logged = StateLogConsumerOffset {
                 offset,
                 is_reset_pending,
             };
-            others.push((queue_id, logged));
+            regular_offsets.push((queue_id, logged));
         }
-        if !others.is_empty() {
+
+        if !regular_offsets.is_empty() {
             let topics = self.by_group_topic_queue.entry(row.group).or_default();
-            topics.entry(row.topic).or_default().extend(others);
+            topics.entry(row.topic).or_default().extend(regular_offsets);
         }
     }
 
-    /// Sets an offset on a light queue for which no reset waits.
+    /// Sets the offset of a light queue that has no pending reset.
     pub(crate) fn push_light(&mut self, group: &str, queue: &str, offset: i64) {
         if let Some(queues) = self
             .by_group_topic_queue
             .get_mut(group)
-            .and_then(|of| of.get_mut(queue))
+            .and_then(|topics| topics.get_mut(queue))
         {
             queues.remove(&0);
         }
+
         let queues = match self.light_queues.get_mut(group) {
             Some(queues) => queues,
             None => self.light_queues.entry(group.into()).or_default(),
@@ -87,7 +94,7 @@ impl StateLogOffsetTable {
         *queues.get_or_default(queue) = offset;
     }
 
-    /// Also removes the offsets on its lite topics.
+    /// Removes the offsets on a topic and on its lite topics.
     pub(crate) fn remove_topic(&mut self, topic: &str) {
         for topics in self.by_group_topic_queue.values_mut() {
             topics.retain(|name, _| name != topic && !super::is_lite_queue_of(name, topic));
@@ -104,20 +111,24 @@ impl StateLogOffsetTable {
 }
 
 impl ConsumerGroupTopicOffsets {
-    /// Takes the master's offset, unless one that was committed to this slave is newer.
+    /// Applies an offset that the master has logged, unless an offset that was committed to this
+    /// slave is newer.
     fn apply(&mut self, queue_id: i32, logged: StateLogConsumerOffset) {
-        let own = self
-            .master_offsets_at_slave_commit
-            .remove(&queue_id)
-            .filter(|_| !logged.is_reset_pending);
-        let offset = match (self.committed.remove(&queue_id), own) {
-            (Some(here), Some(base)) => merge::with_logged(here, base, logged.offset),
+        let commit_base = self.master_offsets_at_slave_commit.remove(&queue_id);
+        let offset = match (self.committed.remove(&queue_id), commit_base) {
+            // A pending reset overrides any commit to this slave.
+            (Some(slave_offset), Some(base)) if !logged.is_reset_pending => {
+                merge::with_logged(slave_offset, base, logged.offset)
+            }
             _ => logged.offset,
         };
+
+        // If the slave's offset has won, it still has to reach the master.
         if offset != logged.offset {
             self.master_offsets_at_slave_commit
                 .insert(queue_id, logged.offset.unwrap_or(NO_OFFSET));
         }
+
         self.pending_resets.remove(&queue_id);
         if let Some(offset) = offset {
             self.committed.insert(queue_id, offset);
@@ -152,8 +163,8 @@ impl ConsumerGroupTopicOffsets {
 }
 
 impl ConsumerOffsetManager {
-    /// Takes the log's offsets of light queues although the file is newer, if it has none: it may
-    /// have left them out.
+    /// Restores the light queue offsets from the state log if the file had none. This applies even
+    /// if the file is newer than the log, because the file may have omitted them.
     pub(crate) fn restore_omitted(&self, mut logged: StateLogOffsetTable) {
         remove_deleted(&mut logged.light_queues);
         let _groups = self.offsets_by_group.write();
@@ -162,9 +173,9 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Snapshots of the state log from this queue offset on replace this table; earlier ones are
-    /// older than it. `None` if the table comes from a file that another program has written, which
-    /// makes it newer than the whole log.
+    /// The queue offset in the state log from which snapshots replace this table; earlier snapshots
+    /// are older than the table. `None` if the table comes from a file that another program has
+    /// written, which makes it newer than the whole log.
     pub(crate) fn state_log_offset(&self) -> Option<i64> {
         *self.state_log_resume_queue_offset.lock()
     }
@@ -175,6 +186,7 @@ impl ConsumerOffsetManager {
         }
     }
 
+    /// Queues the offset of a queue for the state log. Does nothing on a replica.
     pub(super) fn mark_unlogged(
         &self,
         (group, topic): (&str, &str),
@@ -197,17 +209,20 @@ impl ConsumerOffsetManager {
         self.may_have_slave_commits.load(Ordering::Acquire)
     }
 
-    /// The commits to this slave have met the state records below this queue offset.
+    /// The queue offset in the state log up to which the commits to this slave have been checked
+    /// against the log's records.
     pub(crate) fn slave_commits_checked_offset(&self) -> &AtomicI64 {
         &self.slave_commits_state_log_offset
     }
 
-    /// Keeps those commits to this slave for which `keep` is true. It gets group, topic and queue
-    /// id. Commits that equal the logged offset are dropped, because no record would confirm them.
+    /// Keeps only the pending commits to this slave that `keep` accepts. `keep` receives the group,
+    /// the topic and the queue id. Commits that equal the logged offset are dropped, because no
+    /// record would confirm them.
     pub(crate) fn retain_own_commits(&self, keep: impl Fn(&str, &str, i32) -> bool) {
         if !self.may_have_slave_commits.swap(false, Ordering::AcqRel) {
             return;
         }
+
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let ConsumerGroupTopicOffsets {
@@ -215,11 +230,12 @@ impl ConsumerOffsetManager {
                     committed,
                     ..
                 } = &mut *cell.offsets.lock();
-                let before = slave_commit_bases.len();
+                let count_before = slave_commit_bases.len();
                 slave_commit_bases
                     .retain(|id, base| committed.get(id) != Some(base) && keep(group, topic, *id));
+
                 self.dirty
-                    .fetch_or(slave_commit_bases.len() < before, Ordering::Relaxed);
+                    .fetch_or(slave_commit_bases.len() < count_before, Ordering::Relaxed);
                 self.may_have_slave_commits
                     .fetch_or(!slave_commit_bases.is_empty(), Ordering::AcqRel);
             }
@@ -230,7 +246,7 @@ impl ConsumerOffsetManager {
         !self.group_topics_pending_state_log.lock().is_empty()
     }
 
-    /// Forgets which offsets have changed, because a snapshot has or replaces all of them.
+    /// Forgets which offsets have changed, because a snapshot includes or replaces all of them.
     pub(crate) fn clear_unlogged(&self) {
         let keys = std::mem::take(&mut *self.group_topics_pending_state_log.lock());
         for cell in keys
@@ -241,7 +257,7 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// The offsets that have changed since they were last taken.
+    /// Takes the rows for the offsets that have changed since the last call.
     pub(crate) fn take_unlogged(&self, queues_per_row: usize) -> Vec<ConsumerOffsetStateLogRow> {
         let keys = std::mem::take(&mut *self.group_topics_pending_state_log.lock());
         let mut rows = Vec::with_capacity(keys.len());
@@ -256,7 +272,7 @@ impl ConsumerOffsetManager {
         rows
     }
 
-    /// Undoes [`Self::take_unlogged`], because the log has refused the rows.
+    /// Undoes [`Self::take_unlogged`] after the state log has rejected the rows.
     pub(crate) fn restore_unlogged(&self, rows: &[ConsumerOffsetStateLogRow]) {
         for row in rows {
             if let Some(cell) = self.cell(&row.group, &row.topic) {
@@ -268,7 +284,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// All offsets but the [idle](Self::visit_idle) ones, sorted by group and topic.
+    /// The rows for all offsets except the [idle](Self::visit_idle) ones, sorted by group and
+    /// topic.
     pub(crate) fn rows(&self, queues_per_row: usize) -> Vec<ConsumerOffsetStateLogRow> {
         let mut rows = Vec::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
@@ -282,41 +299,57 @@ impl ConsumerOffsetManager {
         rows
     }
 
-    /// Replaces the table by that of the log. Offsets that were committed here and that the master
-    /// does not have yet are kept.
+    /// Replaces all offsets with those of a state log snapshot. Offsets that were committed to this
+    /// slave and that the master does not have yet are kept.
     pub(crate) fn replace_from_log(&self, mut table: StateLogOffsetTable) {
         self.clear_unlogged();
-        let mut emptied = Vec::new();
-        let mut light = std::mem::take(&mut table.light_queues);
-        remove_deleted(&mut light);
+        let mut idle_offsets = std::mem::take(&mut table.light_queues);
+        remove_deleted(&mut idle_offsets);
+
+        // Remove from the existing cells what the snapshot lacks. The lock is held until the idle
+        // offsets are replaced, so that no offset moves between the two tables.
+        let mut shrunk_cells = Vec::new();
         let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
-                let logged = table
+                let logged_queues = table
                     .by_group_topic_queue
                     .get(&**group)
-                    .and_then(|of| of.get(&**topic));
+                    .and_then(|logged_topics| logged_topics.get(&**topic));
                 let mut offsets = cell.offsets.lock();
-                let first = take_idle(&mut light, group, topic);
-                if let Some(offset) = first {
+
+                // A light queue that has a cell must not also have an idle offset.
+                let light_offset = take_idle(&mut idle_offsets, group, topic);
+                if let Some(offset) = light_offset {
                     offsets.apply(0, StateLogConsumerOffset::of_light(offset));
                 }
-                let is_missing = |id: &i32| {
-                    logged.is_none_or(|queues| !queues.contains_key(id))
-                        && (*id != 0 || first.is_none())
+
+                let is_logged = |id: &i32| {
+                    logged_queues.is_some_and(|queues| queues.contains_key(id))
+                        || (*id == 0 && light_offset.is_some())
                 };
-                let missing = Vec::from_iter(offsets.committed.keys().copied().filter(is_missing));
-                for queue_id in &missing {
+                let missing_ids: Vec<i32> = offsets
+                    .committed
+                    .keys()
+                    .copied()
+                    .filter(|id| !is_logged(id))
+                    .collect();
+                for queue_id in &missing_ids {
                     offsets.apply(*queue_id, StateLogConsumerOffset::default());
                 }
-                if !missing.is_empty() {
-                    emptied.push((group.clone(), topic.clone()));
+                if !missing_ids.is_empty() {
+                    shrunk_cells.push((group.clone(), topic.clone()));
                 }
             }
         }
-        let former = std::mem::replace(&mut *self.compact_light_queue_offsets.write(), light);
-        drop((groups, former));
-        self.remove_if_empty(emptied);
+
+        // The old map may be large, so it is freed after the lock is released.
+        let old_idle_offsets =
+            std::mem::replace(&mut *self.compact_light_queue_offsets.write(), idle_offsets);
+        drop(groups);
+        drop(old_idle_offsets);
+
+        self.remove_if_empty(shrunk_cells);
         self.update_from_log(&table);
         self.dirty.store(true, Ordering::Relaxed);
     }
@@ -341,6 +374,7 @@ impl ConsumerOffsetManager {
             });
             self.dirty.store(true, Ordering::Relaxed);
         }
+
         for (group, topics) in &changes.by_group_topic_queue {
             for (topic, queues) in topics {
                 let cell = self.cell_or_insert(group, topic);

@@ -2,9 +2,21 @@
 //! replicates them ([`crate::state_log`]); `config/consumerOffset.json` is written for Apache's
 //! broker.
 //!
-//! The target of a reset on the broker (222) waits for the next pull of its queue, which gets it
-//! exactly once. Until then, commits for this queue are ignored. Up to which offset each group has
-//! *pulled* is known only in memory.
+//! When an offset is reset on the broker (request 222), the target of the reset stays pending until
+//! the next pull of its queue, which receives it exactly once. Until then, commits for this queue
+//! are ignored. The offset up to which each group has *pulled* is kept only in memory.
+//!
+//! # Locks
+//!
+//! The offsets of one group on one topic form a *cell*, which has its own lock. Locks of
+//! [`ConsumerOffsetManager`] that are held together are taken in this order:
+//!
+//! 1. `persist_lock`
+//! 2. `data_version`
+//! 3. `offsets_by_group`, the table of cells
+//! 4. `compact_light_queue_offsets`, `light_queue_compaction_queue` or `offsets_to_clamp_by_topic`
+//! 5. a cell
+//! 6. `group_topics_pending_state_log`
 
 mod light;
 mod limit;
@@ -46,8 +58,8 @@ static NO_OFFSETS: ConsumerOffsetsByQueue = ConsumerOffsetsByQueue::new();
 
 type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<ConsumerGroupTopicOffsetsMutex>>;
 
-/// The offsets of one group on one topic. They are found with two look-ups, and then changed under
-/// their own lock.
+/// A cell: the offsets of one group on one topic. A request finds the cell with two lookups, and
+/// then changes it under the cell's own lock.
 #[derive(Debug, Default)]
 struct ConsumerGroupTopicOffsetsMutex {
     offsets: Mutex<ConsumerGroupTopicOffsets>,
@@ -58,12 +70,12 @@ struct ConsumerGroupTopicOffsets {
     committed: ConsumerOffsetsByQueue,
     pulled: ConsumerOffsetsByQueue,
     pending_resets: ConsumerOffsetsByQueue,
-    /// On a slave: queues whose offset was committed here and that the master does not have yet,
-    /// with the master's offset at that time.
+    /// On a slave: the queues whose offset was committed to this slave and has not reached the
+    /// master yet, each with the master's offset at the time of the commit.
     master_offsets_at_slave_commit: ConsumerOffsetsByQueue,
     /// On a master: queues whose offset or reset is not in the state log yet.
     queue_ids_pending_state_log: BTreeSet<i32>,
-    /// See [`ConsumerOffsetManager::active_topics`].
+    /// Whether the topic is among the group's [`ConsumerOffsetManager::active_topics`].
     has_consumed_here: bool,
 }
 
@@ -74,39 +86,45 @@ pub struct SlaveOffsetCommit {
     pub topic: String,
     pub queue_id: i32,
     pub offset: i64,
-    /// The master's offset that it has replaced, or [`NO_OFFSET`].
+    /// The master's offset that this commit has replaced, or [`NO_OFFSET`].
     pub replaced_master_offset: i64,
 }
 
+/// The consumer offsets of all groups. See the [module documentation](self).
 pub struct ConsumerOffsetManager {
     path: PathBuf,
-    /// Whether the file has the form of `lmqConsumerOffset.json`, with a table of its own for light
+    /// Whether the file has the format of `lmqConsumerOffset.json`, with a separate table for light
     /// queues.
     has_lmq_file_format: bool,
     clock: Arc<dyn Clock>,
     offsets_by_group: RwLock<HashMap<Box<str>, ConsumerOffsetsByTopic>>,
-    /// The offsets of light queues that have no cell ([`light`]). Locked after `groups`.
+    /// The offsets of light queues that have no cell (see [`light`]). Locked after
+    /// [`Self::offsets_by_group`].
     compact_light_queue_offsets: RwLock<LightQueueOffsetsByGroup>,
     light_queue_compaction_queue: Mutex<LightQueueOffsetCompactionQueue>,
-    /// See [`Self::set_logged`] and [`Self::export_light_offsets`].
+    /// Whether the state log has all offsets; see [`Self::set_logged`].
     uses_state_log: AtomicBool,
+    /// Whether the file must contain all light queue offsets; see [`Self::export_light_offsets`].
     exports_light_queue_offsets: AtomicBool,
     data_version: Mutex<DataVersion>,
     commit_count: AtomicU64,
     dirty: AtomicBool,
-    /// Held while the table is encoded and queued, so that an older text never replaces a newer
-    /// one.
+    /// Held while the table is encoded and queued for writing, so that an older version of the file
+    /// never replaces a newer one.
     persist_lock: Mutex<()>,
-    /// Whether this table is a copy of a master's. Then offsets that are committed here are noted.
+    /// Whether this table is a copy of a master's. If so, commits to this broker are tracked until
+    /// the master has them.
     is_replica: AtomicBool,
-    /// False if no cell has [`ConsumerGroupTopicOffsets::master_offsets_at_slave_commit`] queues.
+    /// False if [`ConsumerGroupTopicOffsets::master_offsets_at_slave_commit`] is empty in all
+    /// cells.
     may_have_slave_commits: AtomicBool,
-    /// See [`Self::slave_commits_state_log_offset`].
+    /// See [`Self::slave_commits_checked_offset`].
     slave_commits_state_log_offset: AtomicI64,
-    /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
+    /// The queues whose end [`Self::correct`] is still waiting for, and the offsets that may be
+    /// past that end, by topic.
     offsets_to_clamp_by_topic: Mutex<HashMap<Box<str>, ConsumerOffsetsToClamp>>,
-    /// Groups and topics with [`ConsumerGroupTopicOffsets::queue_ids_pending_state_log`] queues.
-    /// Locked after a cell.
+    /// The `(group, topic)` pairs whose [`ConsumerGroupTopicOffsets::queue_ids_pending_state_log`]
+    /// is not empty. Locked after a cell.
     group_topics_pending_state_log: Mutex<Vec<(Box<str>, Box<str>)>>,
     /// See [`Self::state_log_offset`].
     state_log_resume_queue_offset: Mutex<Option<i64>>,
@@ -117,28 +135,43 @@ pub struct ConsumerOffsetManager {
 
 #[derive(Debug, Default)]
 struct ConsumerOffsetsToClamp {
-    /// By queue: the highest offset of any group when the end was requested. Later commits come
-    /// from consumers that have read here.
+    /// The highest offset of any group in each queue, at the time when the queue's end was
+    /// requested. Later commits come from consumers that have read from this broker's log.
     max_offset_by_queue: BTreeMap<i32, i64>,
     groups: Vec<(Box<str>, Arc<ConsumerGroupTopicOffsetsMutex>)>,
 }
 
-/// The result of a commit, through request 15 or with a pull.
+/// A copy of the offsets, arranged as the tables of the JSON format.
+#[derive(Default)]
+struct ExportedTables {
+    /// The contents of `offsetTable`.
+    offsets: ConsumerOffsetsByTopicAtGroup,
+    /// The contents of `slaveCommitTable`.
+    slave_commits: ConsumerOffsetsByTopicAtGroup,
+    /// The contents of `lmqOffsetTable`.
+    lmq_offsets: BTreeMap<String, i64>,
+    /// The contents of `groupTopicMap`.
+    topics_by_group: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// The result of an offset commit, whether sent as UPDATE_CONSUMER_OFFSET (15) or with a pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OffsetCommitOutcome {
     Stored,
-    /// The queue's next pull will get the target of a reset, so the commit was ignored.
+    /// The commit was ignored, because the queue's next pull will receive the target of a reset.
     ResetPending,
 }
 
-/// The topics of a group whose offsets meet a condition, without lite queues.
+/// The names of a group's topics whose offsets satisfy `predicate`, excluding lite queues.
 fn topics_where(
     topics: Option<&ConsumerOffsetsByTopic>,
-    is_wanted: impl Fn(&ConsumerGroupTopicOffsets) -> bool,
+    predicate: impl Fn(&ConsumerGroupTopicOffsets) -> bool,
 ) -> BTreeSet<String> {
-    let all = topics.into_iter().flatten();
-    all.filter(|(topic, _)| protocol::lite::parse_queue_name(topic).is_none())
-        .filter(|(_, cell)| is_wanted(&cell.offsets.lock()))
+    topics
+        .into_iter()
+        .flatten()
+        .filter(|(topic, _)| protocol::lite::parse_queue_name(topic).is_none())
+        .filter(|(_, cell)| predicate(&cell.offsets.lock()))
         .map(|(topic, _)| topic.to_string())
         .collect()
 }
@@ -151,37 +184,41 @@ impl ConsumerOffsetManager {
         Self::read(&path, path.clone(), clock)
     }
 
-    /// With light queues (`enableLmq`), all offsets are in another file (upstream
-    /// `LmqConsumerOffsetManager`). Reads the file that was written last, so that no offset goes
-    /// back when the key is changed.
+    /// Loads the offsets from whichever of the two offset files in `directory` was written last.
+    ///
+    /// With light queues (`enableLmq`), all offsets are saved in `lmqConsumerOffset.json` instead
+    /// of `consumerOffset.json` (upstream `LmqConsumerOffsetManager`). Reading the newer file
+    /// ensures that no offset is rewound when that setting changes.
     pub fn load_of_two(
         directory: &Path,
         has_light_queues: bool,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let [plain, split] =
+        let [plain_path, lmq_path] =
             ["consumerOffset.json", "lmqConsumerOffset.json"].map(|name| directory.join(name));
-        let (path, other) = if has_light_queues {
-            (split, plain)
+        let (path, other_path) = if has_light_queues {
+            (lmq_path, plain_path)
         } else {
-            (plain, split)
+            (plain_path, lmq_path)
         };
-        let written = |path: &Path| {
+
+        let modified_at = |path: &Path| {
             let time = std::fs::metadata(path).and_then(|data| data.modified());
             config_file::if_exists(path, time)
         };
-        let source = if written(&other)? > written(&path)? {
-            &other
+        let source = if modified_at(&other_path)? > modified_at(&path)? {
+            &other_path
         } else {
             &path
         };
+
         Ok(Self {
             has_lmq_file_format: has_light_queues,
             ..Self::read(source, path.clone(), clock)?
         })
     }
 
-    /// Reads the table from `source`. It is saved in `path`.
+    /// Reads the table from `source`. Later changes are saved to `path`.
     fn read(
         source: &Path,
         path: PathBuf,
@@ -189,10 +226,12 @@ impl ConsumerOffsetManager {
     ) -> Result<Self, config_file::ConfigFileError> {
         let wrapper: Option<ConsumerOffsetSerializeWrapper> = config_file::read(source)?;
         let is_foreign = config_file::is_foreign(source)?;
-        let state_log_offset = wrapper
-            .as_ref()
-            .map_or(Some(0), |file| file.state_log)
-            .filter(|_| !is_foreign);
+        let state_log_offset = if is_foreign {
+            None
+        } else {
+            wrapper.as_ref().map_or(Some(0), |file| file.state_log)
+        };
+
         let manager = Self {
             group_topics_pending_state_log: Mutex::default(),
             state_log_resume_queue_offset: Mutex::new(state_log_offset),
@@ -215,6 +254,7 @@ impl ConsumerOffsetManager {
             slave_commits_state_log_offset: AtomicI64::new(0),
             offsets_to_clamp_by_topic: Mutex::default(),
         };
+
         if let Some(wrapper) = wrapper {
             manager.replace(wrapper);
         }
@@ -222,20 +262,21 @@ impl ConsumerOffsetManager {
         Ok(manager)
     }
 
-    /// Fills the empty table from that of a file.
+    /// Fills the empty table with the contents of a file.
     fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
-        let mut own = wrapper.slave_commit_table.unwrap_or_default();
+        let mut slave_commits = wrapper.slave_commit_table.unwrap_or_default();
         self.may_have_slave_commits
-            .store(!own.is_empty(), Ordering::Release);
-        let checked = wrapper.slave_commits_checked.unwrap_or(0);
+            .store(!slave_commits.is_empty(), Ordering::Release);
+        let checked_offset = wrapper.slave_commits_checked.unwrap_or(0);
         self.slave_commits_state_log_offset
-            .store(checked, Ordering::Release);
-        let light = wrapper
+            .store(checked_offset, Ordering::Release);
+
+        let light_offsets = wrapper
             .lmq_offset_table
             .unwrap_or_default()
             .into_iter()
             .map(|(key, offset)| (key, ConsumerOffsetsByQueue::from([(0, offset)])));
-        for (key, offsets) in wrapper.offset_table.into_iter().chain(light) {
+        for (key, committed) in wrapper.offset_table.into_iter().chain(light_offsets) {
             let Some((topic, group)) = split_key(&key) else {
                 tracing::warn!(
                     key,
@@ -243,13 +284,16 @@ impl ConsumerOffsetManager {
                 );
                 continue;
             };
+
             let offsets = ConsumerGroupTopicOffsets {
-                committed: offsets,
-                master_offsets_at_slave_commit: own.remove(&key).unwrap_or_default(),
+                committed,
+                master_offsets_at_slave_commit: slave_commits.remove(&key).unwrap_or_default(),
                 ..ConsumerGroupTopicOffsets::default()
             };
-            match offsets.as_idle().filter(|_| store::is_light_queue(topic)) {
-                Some(offset) if self.cell(group, topic).is_none() => {
+            match offsets.as_idle() {
+                Some(offset)
+                    if store::is_light_queue(topic) && self.cell(group, topic).is_none() =>
+                {
                     set_idle(
                         &mut self.compact_light_queue_offsets.write(),
                         group,
@@ -260,6 +304,7 @@ impl ConsumerOffsetManager {
                 _ => *self.cell_or_insert(group, topic).offsets.lock() = offsets,
             }
         }
+
         if let Some(version) = wrapper.data_version {
             *self.data_version.lock() = version;
         }
@@ -270,27 +315,28 @@ impl ConsumerOffsetManager {
         self.is_replica.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the broker is master, so that this table is the original, or whether it copies
-    /// another one. A new master logs what was committed to it before.
-    pub(crate) fn set_role(&self, master: bool) {
-        self.is_replica.store(!master, Ordering::Relaxed);
-        if !master {
-            return self.cancel_correction();
+    /// Sets whether the broker is master; otherwise this table is a replica. A new master queues
+    /// the offsets that were committed to it as a slave for the state log.
+    pub(crate) fn set_role(&self, is_master: bool) {
+        self.is_replica.store(!is_master, Ordering::Relaxed);
+        if !is_master {
+            self.cancel_correction();
+            return;
         }
+
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let mut offsets = cell.offsets.lock();
-                for queue_id in
-                    std::mem::take(&mut offsets.master_offsets_at_slave_commit).into_keys()
-                {
+                let slave_commits = std::mem::take(&mut offsets.master_offsets_at_slave_commit);
+                for queue_id in slave_commits.into_keys() {
                     self.mark_unlogged((group, topic), &mut offsets, queue_id);
                 }
             }
         }
     }
 
-    /// Sets an offset of this group and topic, so that it reaches the state log or the master.
-    /// Returns the previous one.
+    /// Sets a committed offset, and queues it for the state log or, on a slave, for the master.
+    /// `key` is `(group, topic)`. Returns the previous offset.
     fn set(
         &self,
         key: (&str, &str),
@@ -312,7 +358,7 @@ impl ConsumerOffsetManager {
         previous
     }
 
-    /// Takes the waiting target of a reset of this group and topic.
+    /// Takes the target of a queue's pending reset. `key` is `(group, topic)`.
     fn end_reset(
         &self,
         key: (&str, &str),
@@ -324,55 +370,67 @@ impl ConsumerOffsetManager {
         Some(target)
     }
 
-    /// Updates a slave's table from its master's (43). `seen` is the master's previous response,
-    /// see [`merge::offsets`]. The offsets that groups have pulled here are kept.
+    /// Updates a slave's table from its master's response to GET_ALL_CONSUMER_OFFSET (43).
+    /// `previous_master` is the master's previous response; see [`merge::offsets`]. The offsets up
+    /// to which groups have pulled from this slave are kept.
     pub fn sync_from_master(
         &self,
-        seen: Option<&ConsumerOffsetsByTopicAtGroup>,
+        previous_master: Option<&ConsumerOffsetsByTopicAtGroup>,
         master: &ConsumerOffsetSerializeWrapper,
     ) {
+        // The merge works on cells, so every offset of either table needs one.
         let _cells = self.activate(|_, _| true);
         for key in master.offset_table.keys() {
             if let Some((topic, group)) = split_key(key) {
                 self.cell_or_insert(group, topic);
             }
         }
-        let mut changed = false;
-        let mut emptied = Vec::new();
+
+        let mut is_changed = false;
+        let mut emptied_cells = Vec::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let key = key_of(topic, group);
-                let remote = master.offset_table.get(&key).unwrap_or(&NO_OFFSETS);
-                let before = seen.map(|seen| seen.get(&key).unwrap_or(&NO_OFFSETS));
+                let master_offsets = master.offset_table.get(&key).unwrap_or(&NO_OFFSETS);
+                let previous_offsets =
+                    previous_master.map(|table| table.get(&key).unwrap_or(&NO_OFFSETS));
                 let mut offsets = cell.offsets.lock();
-                // Only the log says when a reset ends.
+                // A reset cannot stay pending here, because only the state log would report its
+                // end.
                 offsets.pending_resets.clear();
+
                 let ConsumerGroupTopicOffsets {
                     committed,
                     master_offsets_at_slave_commit: slave_commit_bases,
                     ..
                 } = &mut *offsets;
-                let open = slave_commit_bases.len();
-                let merged = merge::offsets(committed, slave_commit_bases, before, remote);
-                if merged != *committed || slave_commit_bases.len() != open {
+                let pending_count = slave_commit_bases.len();
+                let merged = merge::offsets(
+                    committed,
+                    slave_commit_bases,
+                    previous_offsets,
+                    master_offsets,
+                );
+                if merged != *committed || slave_commit_bases.len() != pending_count {
                     *committed = merged;
-                    changed = true;
+                    is_changed = true;
                     if committed.is_empty() {
-                        emptied.push((group.clone(), topic.clone()));
+                        emptied_cells.push((group.clone(), topic.clone()));
                     }
                 }
             }
         }
-        self.remove_if_empty(emptied);
+
+        self.remove_if_empty(emptied_cells);
         if let Some(version) = master.data_version {
             *self.data_version.lock() = version;
         }
-        if changed {
+        if is_changed {
             self.dirty.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Removes those of these groups and topics that have no offsets.
+    /// Removes the cells of these `(group, topic)` pairs if they have no committed offsets.
     fn remove_if_empty(&self, keys: Vec<(Box<str>, Box<str>)>) {
         for (group, topic) in keys {
             let mut groups = self.offsets_by_group.write();
@@ -391,16 +449,16 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Offsets that were committed here and that the master does not have yet; at most `most` of
-    /// them.
-    pub fn unsynced_commits(&self, most: usize) -> Vec<SlaveOffsetCommit> {
+    /// Returns up to `max_count` offsets that were committed to this slave and that the master does
+    /// not have yet.
+    pub fn unsynced_commits(&self, max_count: usize) -> Vec<SlaveOffsetCommit> {
         let mut commits = Vec::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let offsets = cell.offsets.lock();
                 for (queue_id, base_offset) in &offsets.master_offsets_at_slave_commit {
                     if let Some(offset) = offsets.committed.get(queue_id)
-                        && commits.len() < most
+                        && commits.len() < max_count
                     {
                         commits.push(SlaveOffsetCommit {
                             group: group.to_string(),
@@ -416,14 +474,19 @@ impl ConsumerOffsetManager {
         commits
     }
 
-    /// Updates the table of a returning master from the tables of its slaves (43), see
-    /// [`merge::returning_master_offsets`]. `is_logged`: this table follows from the log.
+    /// Updates the table of a returning master from its slaves' responses to
+    /// GET_ALL_CONSUMER_OFFSET (43); see [`merge::returning_master_offsets`]. `is_logged` says
+    /// whether this table was rebuilt from the state log.
     pub fn recover_from_slaves(&self, slaves: &[ConsumerOffsetSerializeWrapper], is_logged: bool) {
+        // The merge works on cells, so the light queues of the slaves need one until it has
+        // finished.
         let keys = slaves.iter().flat_map(|slave| slave.offset_table.keys());
         let _cells: Vec<_> = keys
             .filter_map(|key| split_key(key).filter(|(topic, _)| store::is_light_queue(topic)))
             .map(|(topic, group)| self.cell_or_insert(group, topic))
             .collect();
+
+        // Merge into a copy of the table.
         let mut version = self.data_version.lock();
         let mut table = ConsumerOffsetsByTopicAtGroup::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
@@ -434,8 +497,13 @@ impl ConsumerOffsetManager {
         }
         let counter = (!is_logged).then_some(version.counter);
         merge::returning_master_offsets(&mut table, counter, slaves);
+
+        // Write back the offsets that have changed, except where a reset is pending.
         for (key, committed) in table {
-            let Some((topic, group)) = split_key(&key).filter(|_| !committed.is_empty()) else {
+            if committed.is_empty() {
+                continue;
+            }
+            let Some((topic, group)) = split_key(&key) else {
                 continue;
             };
             let cell = self.cell_or_insert(group, topic);
@@ -447,61 +515,77 @@ impl ConsumerOffsetManager {
                 }
             }
         }
-        // The version becomes higher than all of theirs, so that the slaves copy this table.
-        let theirs = slaves.iter().filter_map(|slave| slave.data_version);
-        let counter = theirs.map(|theirs| theirs.counter).max().unwrap_or(0);
-        version.counter = version.counter.max(counter);
+
+        // The version must exceed those of all slaves, so that they copy this table.
+        let max_slave_counter = slaves
+            .iter()
+            .filter_map(|slave| Some(slave.data_version?.counter))
+            .max()
+            .unwrap_or(0);
+        version.counter = version.counter.max(max_slave_counter);
         version.next_version(self.clock.now_ms());
         self.dirty.store(true, Ordering::Relaxed);
     }
 
-    /// Sets offsets that are beyond the end of their queue back to that end. This happens if the
-    /// log was removed, cut or replaced, or if the table came from another broker. Otherwise
-    /// consumers would skip the next messages. Call this before a master accepts its first message.
-    /// `cached_end_offset` returns `None` for a queue whose files were not read yet; then
-    /// [`Self::report_queue_end`] must be called when they are. Before a queue is checked, `extend`
-    /// gets its topic and its highest offset, and may move its end there instead.
+    /// Clamps offsets that are past the end of their queue to that end, because consumers would
+    /// otherwise skip the next messages. Such offsets occur if the log was removed, truncated or
+    /// replaced, or if the table came from another broker. Call this before a master accepts its
+    /// first message.
+    ///
+    /// `cached_end_offset` returns `None` for a queue whose files have not been read yet;
+    /// [`Self::report_queue_end`] must be called once they are. Before a queue is checked, `extend`
+    /// receives its topic and its highest committed offset, and may move the end of the queue there
+    /// instead.
     pub fn correct(
         &self,
-        known_end: impl Fn(&str, i32) -> Option<i64>,
+        cached_end_offset: impl Fn(&str, i32) -> Option<i64>,
         extend: impl Fn(&str, i64),
     ) {
-        let _cells = self.activate(|queue, at| known_end(queue, 0).is_none_or(|end| at > end));
-        let mut unchecked: HashMap<Box<str>, ConsumerOffsetsToClamp> = HashMap::new();
-        for (group, topics) in self.offsets_by_group.read().iter() {
-            for (topic, cell) in topics {
-                let of_topic = match unchecked.get_mut(topic) {
-                    Some(of_topic) => of_topic,
-                    None => unchecked.entry(topic.clone()).or_default(),
-                };
-                let offsets = cell.offsets.lock();
-                for (queue, offset) in &offsets.committed {
-                    let highest = of_topic
-                        .max_offset_by_queue
-                        .entry(*queue)
-                        .or_insert(*offset);
-                    *highest = *offset.max(highest);
-                }
-                of_topic.groups.push((group.clone(), Arc::clone(cell)));
+        // Idle offsets need a cell if they may have to be clamped.
+        let _cells = self
+            .activate(|queue, offset| cached_end_offset(queue, 0).is_none_or(|end| offset > end));
+        let unchecked = self.collect_offsets_to_clamp();
+
+        let mut queues = Vec::new();
+        for (topic, topic_offsets) in &unchecked {
+            for (&queue_id, &max_offset) in &topic_offsets.max_offset_by_queue {
+                queues.push((topic.clone(), queue_id, max_offset));
             }
         }
-        let queues: Vec<(Box<str>, i32, i64)> = unchecked
-            .iter()
-            .flat_map(|(topic, of)| {
-                of.max_offset_by_queue
-                    .iter()
-                    .map(|(id, at)| (topic.clone(), *id, *at))
-            })
-            .collect();
+
         // This is stored first, because the files of a queue may be read meanwhile, which calls
         // `report_queue_end`.
         *self.offsets_to_clamp_by_topic.lock() = unchecked;
-        for (topic, queue_id, highest) in queues {
-            extend(&topic, highest);
-            if let Some(end) = known_end(&topic, queue_id) {
+        for (topic, queue_id, max_offset) in queues {
+            extend(&topic, max_offset);
+            if let Some(end) = cached_end_offset(&topic, queue_id) {
                 self.report_queue_end(&topic, queue_id, end);
             }
         }
+    }
+
+    /// Collects the cells of each topic, and the highest committed offset of each of its queues.
+    fn collect_offsets_to_clamp(&self) -> HashMap<Box<str>, ConsumerOffsetsToClamp> {
+        let mut by_topic: HashMap<Box<str>, ConsumerOffsetsToClamp> = HashMap::new();
+        for (group, topics) in self.offsets_by_group.read().iter() {
+            for (topic, cell) in topics {
+                let topic_offsets = match by_topic.get_mut(topic) {
+                    Some(topic_offsets) => topic_offsets,
+                    None => by_topic.entry(topic.clone()).or_default(),
+                };
+
+                let offsets = cell.offsets.lock();
+                for (&queue_id, &offset) in &offsets.committed {
+                    let max_offset = topic_offsets
+                        .max_offset_by_queue
+                        .entry(queue_id)
+                        .or_insert(offset);
+                    *max_offset = offset.max(*max_offset);
+                }
+                topic_offsets.groups.push((group.clone(), Arc::clone(cell)));
+            }
+        }
+        by_topic
     }
 
     /// Stops the correction, because another broker's log now decides where queues end.
@@ -514,24 +598,26 @@ impl ConsumerOffsetManager {
         let unchecked = self.offsets_to_clamp_by_topic.lock();
         unchecked
             .get(topic)
-            .is_some_and(|of_topic| of_topic.max_offset_by_queue.contains_key(&queue_id))
+            .is_some_and(|topic_offsets| topic_offsets.max_offset_by_queue.contains_key(&queue_id))
     }
 
-    /// Reports that the next message of this queue will get the offset `end`.
+    /// Reports that the next message of this queue will get the offset `end`. If [`Self::correct`]
+    /// was waiting for this queue, offsets past `end` are clamped now.
     pub fn report_queue_end(&self, topic: &str, queue_id: i32, end: i64) {
         let mut unchecked = self.offsets_to_clamp_by_topic.lock();
-        let Some(of_topic) = unchecked.get_mut(topic) else {
+        let Some(topic_offsets) = unchecked.get_mut(topic) else {
             return;
         };
-        let Some(highest) = of_topic.max_offset_by_queue.remove(&queue_id) else {
+        let Some(max_offset) = topic_offsets.max_offset_by_queue.remove(&queue_id) else {
             return;
         };
-        let beyond = if highest > end {
-            &of_topic.groups[..]
+
+        let groups_to_check = if max_offset > end {
+            &topic_offsets.groups[..]
         } else {
             &[]
         };
-        for (group, cell) in beyond {
+        for (group, cell) in groups_to_check {
             let mut offsets = cell.offsets.lock();
             let Some(offset) = offsets.committed.get_mut(&queue_id).filter(|o| **o > end) else {
                 continue;
@@ -544,19 +630,22 @@ impl ConsumerOffsetManager {
                 end,
                 "a consumer offset lay beyond the end of its queue"
             );
+
             *offset = end;
             offsets
                 .pending_resets
                 .entry(queue_id)
-                .and_modify(|to| *to = end);
+                .and_modify(|target| *target = end);
             self.mark_unlogged((group, topic), &mut offsets, queue_id);
             self.dirty.store(true, Ordering::Relaxed);
         }
-        if of_topic.max_offset_by_queue.is_empty() {
+
+        if topic_offsets.max_offset_by_queue.is_empty() {
             unchecked.remove(topic);
         }
     }
 
+    /// Commits a group's offset for a queue, unless a reset is pending.
     pub fn commit(
         &self,
         group: &str,
@@ -570,8 +659,10 @@ impl ConsumerOffsetManager {
         if offsets.pending_resets.contains_key(&queue_id) {
             return OffsetCommitOutcome::ResetPending;
         }
+
         let previous = self.set((group, topic), &mut offsets, queue_id, offset);
         drop(offsets);
+
         if let Some(previous) = previous
             && previous > offset
         {
@@ -590,7 +681,7 @@ impl ConsumerOffsetManager {
         OffsetCommitOutcome::Stored
     }
 
-    /// Commits an offset unless a higher one is committed, or a reset is waiting.
+    /// Commits an offset, unless a higher offset is already committed or a reset is pending.
     pub fn advance(&self, group: &str, topic: &str, queue_id: i32, offset: i64) {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
@@ -610,19 +701,19 @@ impl ConsumerOffsetManager {
             FullOrCompactConsumerOffsets::Cell(cell) => {
                 *cell.offsets.lock().committed.get(&queue_id)?
             }
-            FullOrCompactConsumerOffsets::Idle(offset) => offset.filter(|_| queue_id == 0)?,
+            FullOrCompactConsumerOffsets::Idle(offset) if queue_id == 0 => offset?,
+            FullOrCompactConsumerOffsets::Idle(_) => return None,
         };
         (offset >= 0).then_some(offset)
     }
 
-    /// Where a group that pops is in a queue: the waiting target of a reset, which is taken, and
-    /// the committed offset.
+    /// The position of a popping group in a queue, as `(reset target, committed offset)`. A pending
+    /// reset is consumed by this call.
     pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
         let cell = match self.place(group, topic) {
             FullOrCompactConsumerOffsets::Cell(cell) => cell,
-            FullOrCompactConsumerOffsets::Idle(offset) => {
-                return (None, offset.filter(|_| queue_id == 0));
-            }
+            FullOrCompactConsumerOffsets::Idle(offset) if queue_id == 0 => return (None, offset),
+            FullOrCompactConsumerOffsets::Idle(_) => return (None, None),
         };
         let mut offsets = cell.offsets.lock();
         let reset = self.end_reset((group, topic), &mut offsets, queue_id);
@@ -630,6 +721,7 @@ impl ConsumerOffsetManager {
         (reset, committed.filter(|offset| *offset >= 0))
     }
 
+    /// Records the offset up to which a group has pulled from a queue.
     pub fn commit_pull_offset(&self, group: &str, topic: &str, queue_id: i32, offset: i64) {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
@@ -637,8 +729,9 @@ impl ConsumerOffsetManager {
         offsets.pulled.insert(queue_id, offset);
     }
 
-    /// Topics from which the group has got messages, or for which it has committed an offset, on
-    /// this broker and since [`Self::clear_active_topics`]. Without lite queues.
+    /// The topics from which the group has received messages, or for which it has committed an
+    /// offset, on this broker since the last [`Self::clear_active_topics`]. Lite queues are
+    /// excluded.
     pub fn active_topics(&self, group: &str) -> BTreeSet<String> {
         topics_where(self.offsets_by_group.read().get(group), |offsets| {
             offsets.has_consumed_here
@@ -647,13 +740,11 @@ impl ConsumerOffsetManager {
 
     /// Empties [`Self::active_topics`].
     pub fn clear_active_topics(&self, group: &str) {
-        for (_, cell) in self
-            .offsets_by_group
-            .read()
-            .get(group)
-            .into_iter()
-            .flatten()
-        {
+        let groups = self.offsets_by_group.read();
+        let Some(topics) = groups.get(group) else {
+            return;
+        };
+        for cell in topics.values() {
             cell.offsets.lock().has_consumed_here = false;
         }
     }
@@ -667,7 +758,8 @@ impl ConsumerOffsetManager {
             .copied()
     }
 
-    /// Sets the target of a reset. The next pull gets it, and it becomes the committed offset now.
+    /// Resets a group's offset in a queue. `offset` becomes the committed offset now, and the next
+    /// pull receives it as the target of the reset.
     pub fn assign_reset(&self, group: &str, topic: &str, queue_id: i32, offset: i64) {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
@@ -678,7 +770,7 @@ impl ConsumerOffsetManager {
         self.changed_backwards();
     }
 
-    /// Takes the waiting target of a reset.
+    /// Takes the target of a queue's pending reset.
     pub fn take_reset(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
         let cell = self.cell(group, topic)?;
         self.end_reset((group, topic), &mut cell.offsets.lock(), queue_id)
@@ -693,7 +785,7 @@ impl ConsumerOffsetManager {
         (!offsets.is_empty()).then_some(offsets)
     }
 
-    /// Topics for which the group has committed offsets, without lite queues.
+    /// The topics for which the group has committed offsets, excluding lite queues.
     pub fn topics_of_group(&self, group: &str) -> BTreeSet<String> {
         // The lock keeps a light queue from moving between the two tables.
         let groups = self.offsets_by_group.read();
@@ -717,210 +809,234 @@ impl ConsumerOffsetManager {
     /// Groups that have committed offsets for the topic.
     pub fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
         let groups = self.offsets_by_group.read();
-        let hit = groups.iter().filter(|(_, topics)| {
-            topics
-                .get(topic)
-                .is_some_and(|cell| !cell.offsets.lock().committed.is_empty())
-        });
-        let idle = self.compact_light_queue_offsets.read();
-        let is_light = store::is_light_queue(topic);
-        let idle = idle
+        let idle_offsets = self.compact_light_queue_offsets.read();
+        let is_light_queue = store::is_light_queue(topic);
+
+        let groups_with_cell = groups
             .iter()
-            .filter(|(_, queues)| is_light && queues.get(topic).is_some());
-        hit.map(|(group, _)| group)
-            .chain(idle.map(|(group, _)| group))
+            .filter(|(_, topics)| {
+                topics
+                    .get(topic)
+                    .is_some_and(|cell| !cell.offsets.lock().committed.is_empty())
+            })
+            .map(|(group, _)| group);
+        let groups_with_idle_offset = idle_offsets
+            .iter()
+            .filter(|(_, queues)| is_light_queue && queues.get(topic).is_some())
+            .map(|(group, _)| group);
+        groups_with_cell
+            .chain(groups_with_idle_offset)
             .map(|group| group.to_string())
             .collect()
     }
 
-    /// For each queue of the topic, the smallest offset that any group but these has committed.
-    pub fn min_offsets(&self, topic: &str, except: &[&str]) -> ConsumerOffsetsByQueue {
-        let mut smallest = ConsumerOffsetsByQueue::new();
+    /// The lowest committed offset in each queue of the topic, among all groups that are not in
+    /// `excluded_groups`.
+    pub fn min_offsets(&self, topic: &str, excluded_groups: &[&str]) -> ConsumerOffsetsByQueue {
+        let mut min_offsets = ConsumerOffsetsByQueue::new();
         for group in self.groups_of_topic(topic) {
-            if except.contains(&group.as_str()) {
+            if excluded_groups.contains(&group.as_str()) {
                 continue;
             }
             for (queue, offset) in self.offsets(&group, topic).unwrap_or_default() {
-                let least = smallest.entry(queue).or_insert(offset);
-                *least = offset.min(*least);
+                let min_offset = min_offsets.entry(queue).or_insert(offset);
+                *min_offset = offset.min(*min_offset);
             }
         }
-        smallest
+        min_offsets
     }
 
-    /// Copies the committed offsets of a group on a topic to another group (314).
+    /// Copies the committed offsets of a group on a topic to another group (CLONE_GROUP_OFFSET,
+    /// 314).
     pub fn clone_offset(&self, source: &str, destination: &str, topic: &str) {
-        if let Some(offsets) = self.offsets(source, topic) {
-            let cell = self.cell_or_insert(destination, topic);
-            let mut of_destination = cell.offsets.lock();
-            let key = (destination, topic);
-            let before = of_destination.committed.clone();
-            for queue in before.keys().filter(|queue| !offsets.contains_key(queue)) {
-                of_destination.committed.remove(queue);
-                self.mark_unlogged(key, &mut of_destination, *queue);
-            }
-            for (queue, offset) in offsets {
-                self.end_reset(key, &mut of_destination, queue);
-                self.set(key, &mut of_destination, queue, offset);
-            }
-            drop(of_destination);
-            self.changed_backwards();
+        let Some(source_offsets) = self.offsets(source, topic) else {
+            return;
+        };
+        let cell = self.cell_or_insert(destination, topic);
+        let mut offsets = cell.offsets.lock();
+        let key = (destination, topic);
+
+        // Remove the offsets of queues for which the source has none.
+        let old_offsets = offsets.committed.clone();
+        for queue in old_offsets
+            .keys()
+            .filter(|queue| !source_offsets.contains_key(queue))
+        {
+            offsets.committed.remove(queue);
+            self.mark_unlogged(key, &mut offsets, *queue);
         }
+
+        for (queue, offset) in source_offsets {
+            self.end_reset(key, &mut offsets, queue);
+            self.set(key, &mut offsets, queue, offset);
+        }
+        drop(offsets);
+        self.changed_backwards();
     }
 
     pub(crate) fn remove_group(&self, group: &str) {
         let mut groups = self.offsets_by_group.write();
-        let removed = groups.remove(group).is_some()
-            | self
-                .compact_light_queue_offsets
-                .write()
-                .remove(group)
-                .is_some();
+        let had_cells = groups.remove(group).is_some();
+        let had_idle_offsets = self
+            .compact_light_queue_offsets
+            .write()
+            .remove(group)
+            .is_some();
         drop(groups);
-        if removed {
+
+        if had_cells || had_idle_offsets {
             self.changed_backwards();
         }
     }
 
     /// Removes the offsets on a topic and on its lite topics.
     pub(crate) fn remove_topic(&self, topic: &str) {
-        let mut removed = false;
+        let mut is_changed = false;
         let mut groups = self.offsets_by_group.write();
         let has_light_queues = self.light_offset_count() > 0;
+
         groups.retain(|_, topics| {
-            let before = topics.len();
+            let count_before = topics.len();
             topics.remove(topic);
             if has_light_queues {
                 topics.retain(|queue, _| !is_lite_queue_of(queue, topic));
             }
-            removed |= topics.len() < before;
+            is_changed |= topics.len() < count_before;
             !topics.is_empty()
         });
+
         self.compact_light_queue_offsets
             .write()
             .retain(|_, queues| {
-                removed |= queues.remove_topic(topic);
+                is_changed |= queues.remove_topic(topic);
                 !queues.is_empty()
             });
         drop(groups);
-        if removed {
+
+        if is_changed {
             self.changed_backwards();
         }
     }
 
-    /// The JSON of the file and of the response to 43. Queue ids are integers without quotes, as
-    /// fastjson writes them.
+    /// Encodes all offsets as JSON, for the response to GET_ALL_CONSUMER_OFFSET (43). Queue ids are
+    /// integers without quotes, as fastjson writes them.
     pub fn encode(&self) -> String {
         self.encode_after("", usize::MAX).0
     }
 
-    /// The same for the keys behind `after`, up to about this many bytes. If there are more keys,
-    /// the last one is returned, too.
-    pub fn encode_after(&self, after: &str, bytes: usize) -> (String, Option<String>) {
-        self.encode_part(after, bytes, false)
+    /// Encodes one page of [`Self::encode`]: the keys that sort after `after`, up to about
+    /// `max_bytes`. If more keys remain, also returns the last key of the page.
+    pub fn encode_after(&self, after: &str, max_bytes: usize) -> (String, Option<String>) {
+        self.encode_part(after, max_bytes, false)
     }
 
-    fn encode_part(&self, after: &str, bytes: usize, is_file: bool) -> (String, Option<String>) {
-        let is_split = is_file && self.has_lmq_file_format;
-        let state_log_offset = self.state_log_offset().filter(|_| is_file);
+    /// Encodes the offsets as [`Self::encode_after`] does. If `is_file` is set, adds the fields that
+    /// only the file has.
+    fn encode_part(
+        &self,
+        after: &str,
+        max_bytes: usize,
+        is_file: bool,
+    ) -> (String, Option<String>) {
+        let has_lmq_table = is_file && self.has_lmq_file_format;
+        let state_log_offset = self.state_log_offset();
+
         // The version is read before the offsets. So the table may be newer than its version, but
         // never older.
         let version = *self.data_version.lock();
-        let checked = self.slave_commits_state_log_offset.load(Ordering::Acquire);
-        let mut table: BTreeMap<String, ConsumerOffsetsByQueue> = BTreeMap::new();
-        let mut own: ConsumerOffsetsByTopicAtGroup = BTreeMap::new();
-        let mut light: BTreeMap<String, i64> = BTreeMap::new();
-        let mut topics_of_group: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        let omits_light = self.omits_light_offsets();
-        let mut add = |group: &str, topic: &str, cell: &ConsumerGroupTopicOffsets| {
+        let checked_offset = self.slave_commits_state_log_offset.load(Ordering::Acquire);
+        let mut tables = self.export_tables(after, has_lmq_table);
+
+        let mut out = String::with_capacity(64 + tables.offsets.len() * 64);
+        out.push_str("{\"dataVersion\":");
+        out.push_str(&json::to_string(&version));
+        if max_bytes == usize::MAX {
+            out.push_str(",\"groupTopicMap\":");
+            out.push_str(&json::to_string(&tables.topics_by_group));
+        }
+        if has_lmq_table {
+            out.push_str(",\"lmqOffsetTable\":");
+            out.push_str(&json::to_string(&tables.lmq_offsets));
+        }
+
+        out.push_str(",\"offsetTable\":");
+        let last_key = push_offset_table(&mut out, &tables.offsets, max_bytes);
+
+        if self.is_replica() {
+            // A page reports only the slave commits of its own keys.
+            if let Some(last_key) = &last_key {
+                tables.slave_commits.retain(|key, _| key <= last_key);
+            }
+            out.push_str(",\"slaveCommitTable\":");
+            out.push_str(&json::to_string(&tables.slave_commits));
+            if is_file && !tables.slave_commits.is_empty() {
+                out.push_str(",\"slaveCommitsChecked\":");
+                out.push_str(&json::to_string(&checked_offset));
+            }
+        }
+
+        if is_file && let Some(offset) = state_log_offset {
+            out.push_str(",\"stateLog\":");
+            out.push_str(&json::to_string(&offset));
+        }
+        out.push('}');
+        (out, last_key)
+    }
+
+    /// Copies the offsets whose keys sort after `after` into the tables of the JSON format. If
+    /// `has_lmq_table` is set, the offsets of light queue groups go into a table of their own.
+    fn export_tables(&self, after: &str, has_lmq_table: bool) -> ExportedTables {
+        let omits_light_offsets = self.omits_light_offsets();
+        let mut tables = ExportedTables::default();
+        let mut add = |group: &str, topic: &str, offsets: &ConsumerGroupTopicOffsets| {
             let key = key_of(topic, group);
-            if *key <= *after
-                || omits_light
-                    && cell.master_offsets_at_slave_commit.is_empty()
-                    && store::is_light_queue(topic)
-            {
+            let slave_commits = &offsets.master_offsets_at_slave_commit;
+            let is_omitted =
+                omits_light_offsets && slave_commits.is_empty() && store::is_light_queue(topic);
+            if *key <= *after || is_omitted {
                 return;
             }
-            if is_split && store::is_light_queue(group) {
-                light.extend(cell.committed.get(&0).map(|offset| (key, *offset)));
-            } else if !cell.committed.is_empty() {
-                if !cell.master_offsets_at_slave_commit.is_empty() {
-                    own.insert(key.clone(), cell.master_offsets_at_slave_commit.clone());
+
+            if has_lmq_table && store::is_light_queue(group) {
+                if let Some(offset) = offsets.committed.get(&0) {
+                    tables.lmq_offsets.insert(key, *offset);
                 }
-                table.insert(key, cell.committed.clone());
-                topics_of_group
-                    .entry(group.to_string())
-                    .or_default()
-                    .insert(topic.to_string());
+            } else if !offsets.committed.is_empty() {
+                if !slave_commits.is_empty() {
+                    tables
+                        .slave_commits
+                        .insert(key.clone(), slave_commits.clone());
+                }
+                tables.offsets.insert(key, offsets.committed.clone());
+                let group_topics = tables.topics_by_group.entry(group.to_owned()).or_default();
+                group_topics.insert(topic.to_owned());
             }
         };
+
+        // The lock is held for both loops, so that no offset moves between the two tables.
         let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
                 add(group, topic, &cell.offsets.lock());
             }
         }
-        for (group, queues) in self
-            .compact_light_queue_offsets
-            .read()
-            .iter()
-            .filter(|_| !omits_light)
-        {
-            queues.visit(|queue, offset| {
-                let cell = ConsumerGroupTopicOffsets {
-                    committed: [(0, *offset)].into(),
-                    ..ConsumerGroupTopicOffsets::default()
-                };
-                add(group, queue, &cell);
-            });
+        if !omits_light_offsets {
+            for (group, queues) in self.compact_light_queue_offsets.read().iter() {
+                queues.visit(|queue, offset| {
+                    let offsets = ConsumerGroupTopicOffsets {
+                        committed: [(0, *offset)].into(),
+                        ..ConsumerGroupTopicOffsets::default()
+                    };
+                    add(group, queue, &offsets);
+                });
+            }
         }
         drop(groups);
-        let mut last = None;
-        let mut out = String::with_capacity(64 + table.len() * 64);
-        out.push_str("{\"dataVersion\":");
-        out.push_str(&json::to_string(&version));
-        if bytes == usize::MAX {
-            out.push_str(",\"groupTopicMap\":");
-            out.push_str(&json::to_string(&topics_of_group));
-        }
-        if is_split {
-            out.push_str(",\"lmqOffsetTable\":");
-            out.push_str(&json::to_string(&light));
-        }
-        out.push_str(",\"offsetTable\":{");
-        for (position, (key, offsets)) in table.iter().enumerate() {
-            if position > 0 {
-                out.push(',');
-            }
-            out.push_str(&json::to_string(key));
-            out.push(':');
-            push_integer_map(&mut out, offsets);
-            if out.len() >= bytes && position + 1 < table.len() {
-                last = Some(key.clone());
-                break;
-            }
-        }
-        out.push('}');
-        if self.is_replica() {
-            if let Some(last) = &last {
-                own.retain(|key, _| key <= last);
-            }
-            out.push_str(",\"slaveCommitTable\":");
-            out.push_str(&json::to_string(&own));
-            if is_file && !own.is_empty() {
-                out.push_str(",\"slaveCommitsChecked\":");
-                out.push_str(&json::to_string(&checked));
-            }
-        }
-        if let Some(offset) = state_log_offset {
-            out.push_str(",\"stateLog\":");
-            out.push_str(&json::to_string(&offset));
-        }
-        out.push('}');
-        (out, last)
+
+        tables
     }
 
-    /// Gives the table to the saver if it has changed since the last time.
+    /// Queues the table for writing to its file, if it has changed since the last call.
     pub fn persist(&self, config_writer: &ConfigFileWriter) {
         let _persisting = self.persist_lock.lock();
         if self.dirty.swap(false, Ordering::Relaxed) {
@@ -953,7 +1069,8 @@ impl ConsumerOffsetManager {
         )
     }
 
-    /// A commit to a slave does not change the version, because the slave's table is a copy.
+    /// Marks the table as changed, and advances its version every [`COMMITS_PER_VERSION`] commits.
+    /// A slave never advances the version, because its table is a copy.
     fn changed(&self) {
         self.dirty.store(true, Ordering::Relaxed);
         if self.is_replica() {
@@ -966,8 +1083,9 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Changes the version when an offset becomes lower or is deleted, because only the version can
-    /// distinguish this from the older table with the higher offset.
+    /// Marks the table as changed after an offset was lowered or deleted. A master advances the
+    /// version at once, because only the version distinguishes this table from an older one with
+    /// the higher offset.
     fn changed_backwards(&self) {
         self.dirty.store(true, Ordering::Relaxed);
         if !self.is_replica() {
@@ -976,18 +1094,47 @@ impl ConsumerOffsetManager {
     }
 }
 
-/// Topic and group of a key of the file. Only light queues and their groups can have the separator
-/// in their names: clients of MQTT have names such as `GID@@@device`.
+/// Splits a `topic@group` key into topic and group. Only light queues and their groups can have the
+/// separator in their names: MQTT clients have names such as `GID@@@device`.
 pub fn split_key(key: &str) -> Option<(&str, &str)> {
-    let begin_of_group = format!("{TOPIC_GROUP_SEPARATOR}{LIGHT_QUEUE_PREFIX}");
-    match key.find(&begin_of_group) {
-        Some(at) => Some((&key[..at], &key[at + TOPIC_GROUP_SEPARATOR.len_utf8()..])),
+    let light_group_marker = format!("{TOPIC_GROUP_SEPARATOR}{LIGHT_QUEUE_PREFIX}");
+    match key.find(&light_group_marker) {
+        Some(index) => Some((
+            &key[..index],
+            &key[index + TOPIC_GROUP_SEPARATOR.len_utf8()..],
+        )),
         None => key.rsplit_once(TOPIC_GROUP_SEPARATOR),
     }
 }
 
 fn key_of(topic: &str, group: &str) -> String {
     format!("{topic}{TOPIC_GROUP_SEPARATOR}{group}")
+}
+
+/// Appends `table` as a JSON object, stopping early once `out` has reached `max_bytes`. If entries
+/// remain, returns the last key that was written.
+fn push_offset_table(
+    out: &mut String,
+    table: &ConsumerOffsetsByTopicAtGroup,
+    max_bytes: usize,
+) -> Option<String> {
+    let mut last_key = None;
+    out.push('{');
+    for (position, (key, offsets)) in table.iter().enumerate() {
+        if position > 0 {
+            out.push(',');
+        }
+        out.push_str(&json::to_string(key));
+        out.push(':');
+        push_integer_map(out, offsets);
+
+        if out.len() >= max_bytes && position + 1 < table.len() {
+            last_key = Some(key.clone());
+            break;
+        }
+    }
+    out.push('}');
+    last_key
 }
 
 /// Writes a map such as `{0:5,1:7}`. All config files of RocketMQ have integer keys without quotes.

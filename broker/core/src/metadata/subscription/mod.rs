@@ -32,10 +32,11 @@ const SYSTEM_GROUPS: [&str; 8] = [
 /// Prefix of groups that belong to brokers (upstream's names like `MixAll.CID_SYS_RMQ_TRANS`).
 const SYSTEM_GROUP_PREFIX: &str = "CID_RMQ_SYS_";
 
-/// Longest name of a group, as upstream's `Validators.CHARACTER_MAX_LENGTH` for groups in 5.x.
-/// Clients allow 120.
+/// Maximum length of a group name, as upstream's `Validators.CHARACTER_MAX_LENGTH` for groups in
+/// 5.x. Clients allow 120.
 const GROUP_MAX_LENGTH: usize = 255;
-/// With this many groups, only administrators create further ones.
+/// Once there are this many groups, new groups are no longer created automatically, only by
+/// administrators.
 const MAX_AUTO_CREATED_GROUPS: usize = 100_000;
 
 pub struct SubscriptionGroupManager {
@@ -44,9 +45,10 @@ pub struct SubscriptionGroupManager {
     clock: Arc<dyn Clock>,
     inner: Arc<RwLock<SubscriptionGroupTables>>,
     changes_pending_state_log: Arc<UnloggedMetadataChanges>,
-    /// Whether groups that begin with `%LMQ%` exist without a row (`enableLmq`).
+    /// Whether groups whose names begin with `%LMQ%` exist implicitly, without an entry in the
+    /// table (`enableLmq`).
     serves_light_queues: bool,
-    /// Made on first use. It is locked after `inner`.
+    /// The quota limiter of each group, created on first use. Locked after [`Self::inner`].
     quota_limiters: Mutex<HashMap<String, Arc<QuotaLimiter>>>,
 }
 
@@ -79,26 +81,28 @@ impl SubscriptionGroupManager {
         })
     }
 
-    /// Sets whether light queues are served. Each group for them exists with the default settings.
-    pub fn with_light_queues(self, served: bool) -> Self {
+    /// Sets whether light queues are served. If so, every light queue group exists implicitly, with
+    /// the default settings.
+    pub fn with_light_queues(self, is_enabled: bool) -> Self {
         Self {
-            serves_light_queues: served,
+            serves_light_queues: is_enabled,
             ..self
         }
     }
 
     pub fn find(&self, group: &str) -> Option<Arc<SubscriptionGroupConfig>> {
-        let known = self.inner.read().groups.get(group).cloned();
-        known.or_else(|| {
+        let config = self.inner.read().groups.get(group).cloned();
+        config.or_else(|| {
             (self.serves_light_queues && store::is_light_queue(group))
                 .then(|| Arc::new(SubscriptionGroupConfig::new(group)))
         })
     }
 
-    /// The settings of a group. An unknown group is created if `auto_create` is set or if the name
-    /// belongs to the system (upstream `findSubscriptionGroupConfig`). If the group's log does not
-    /// accept the change, for example on a follower, the default settings are returned; the client
-    /// also asks the leader, which creates the group.
+    /// The settings of a group. An unknown group is created if `auto_create` is set or if it is a
+    /// system group (upstream `findSubscriptionGroupConfig`).
+    ///
+    /// If the state log rejects the change, for example on a follower, the default settings are
+    /// returned without creating the group. The client also contacts the leader, which creates it.
     pub fn find_or_create(
         &self,
         group: &str,
@@ -107,9 +111,12 @@ impl SubscriptionGroupManager {
         if let Some(config) = self.find(group) {
             return Some(config);
         }
-        if !(auto_create || is_system_group(group)) || validate_group(group).is_err() {
+        let may_create = auto_create || is_system_group(group);
+        if !may_create || validate_group(group).is_err() {
             return None;
         }
+
+        // Another thread may have created the group before the write lock was acquired.
         let mut inner = self.inner.write();
         if let Some(config) = inner.groups.get(group) {
             return Some(Arc::clone(config));
@@ -117,29 +124,36 @@ impl SubscriptionGroupManager {
         if inner.groups.len() >= MAX_AUTO_CREATED_GROUPS {
             return None;
         }
+
         let config = Arc::new(SubscriptionGroupConfig::new(group));
         let change = MetadataChange::Groups(vec![inner.row(&config)]);
         if let Err(error) = self.changes_pending_state_log.push(change) {
             tracing::debug!(group, %error, "the consumer group is not created here");
             return Some(config);
         }
+
         tracing::info!(group, "auto-created the consumer group");
         inner.groups.insert(group.to_owned(), Arc::clone(&config));
         self.changed(&mut inner);
         Some(config)
     }
 
-    /// The limiter of the quota in a group's attributes.
+    /// The limiter that enforces the quota in a group's attributes; `None` if the group has no
+    /// quota.
     #[inline]
     pub fn quota(&self, group: &SubscriptionGroupConfig) -> Option<Arc<QuotaLimiter>> {
         if group.attributes.is_empty() {
             return None;
         }
-        let quota = Some(Quota::of_attributes(&group.attributes)).filter(|q| !q.is_empty())?;
+        let quota = Quota::of_attributes(&group.attributes);
+        if quota.is_empty() {
+            return None;
+        }
+
         let mut limiters = self.quota_limiters.lock();
-        let before = limiters.get(&group.group_name);
-        let limiter = QuotaLimiter::new(QuotaScope::Group, quota, before)?;
-        if before.is_none_or(|before| !Arc::ptr_eq(before, &limiter)) {
+        let old_limiter = limiters.get(&group.group_name);
+        let limiter = QuotaLimiter::new(QuotaScope::Group, quota, old_limiter)?;
+        if old_limiter.is_none_or(|old_limiter| !Arc::ptr_eq(old_limiter, &limiter)) {
             limiters.insert(group.group_name.clone(), Arc::clone(&limiter));
         }
         Some(limiter)
@@ -148,10 +162,10 @@ impl SubscriptionGroupManager {
     /// The groups that have a quota.
     pub fn quotas(&self) -> Vec<(String, Arc<QuotaLimiter>)> {
         let inner = self.inner.read();
-        let limited = |(name, group): (&String, &Arc<_>)| {
+        let named_limiter = |(name, group): (&String, &Arc<_>)| {
             self.quota(group).map(|limiter| (name.clone(), limiter))
         };
-        inner.groups.iter().filter_map(limited).collect()
+        inner.groups.iter().filter_map(named_limiter).collect()
     }
 
     /// Creates or replaces groups in one step (requests 200 and 225).
@@ -164,6 +178,7 @@ impl SubscriptionGroupManager {
         let rows = configs.iter().map(|config| inner.row(config));
         self.changes_pending_state_log
             .push(MetadataChange::Groups(rows.collect()))?;
+
         for config in configs {
             tracing::info!(
                 group = config.group_name,
@@ -180,7 +195,7 @@ impl SubscriptionGroupManager {
         Ok(())
     }
 
-    /// Shows changes from the log. `None` stands for a deletion.
+    /// Applies changes from the state log, by group name. `None` deletes the group.
     pub(crate) fn apply_logged(
         &self,
         changes: BTreeMap<String, Option<SubscriptionGroupStateLogRow>>,
@@ -188,6 +203,7 @@ impl SubscriptionGroupManager {
         if changes.is_empty() {
             return;
         }
+
         let mut inner = self.inner.write();
         for (name, row) in changes {
             match row {
@@ -213,23 +229,29 @@ impl SubscriptionGroupManager {
         self.changed(&mut inner);
     }
 
-    /// All groups except the system groups with their default settings, which each broker creates
-    /// itself, by name.
+    /// The state log rows of all groups, sorted by name. System groups with default settings are
+    /// omitted, because each broker creates them itself.
     pub fn rows(&self) -> Vec<SubscriptionGroupStateLogRow> {
         let inner = self.inner.read();
-        let rows = inner.groups.values().map(|config| inner.row(config));
-        let mut rows: Vec<_> = rows.filter(|row| !is_as_made(row)).collect();
+        let mut rows: Vec<_> = inner
+            .groups
+            .values()
+            .map(|config| inner.row(config))
+            .filter(|row| !is_default_system_group(row))
+            .collect();
         rows.sort_unstable_by(|a, b| a.config.group_name.cmp(&b.config.group_name));
         rows
     }
 
-    /// Replaces the tables by the master's (201), except system groups that exist only on this
-    /// broker. Returns false if the version is the same.
+    /// Replaces the tables with the master's response to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201),
+    /// keeping system groups that exist only on this broker. Returns false, and changes nothing, if
+    /// the versions are equal.
     pub fn sync_from_master(&self, wrapper: SubscriptionGroupWrapper) -> bool {
         let mut inner = self.inner.write();
         if inner.data_version == wrapper.data_version {
             return false;
         }
+
         let mut tables = SubscriptionGroupTables::from(wrapper);
         for name in SYSTEM_GROUPS {
             if let Some(config) = inner.groups.get(name) {
@@ -237,44 +259,47 @@ impl SubscriptionGroupManager {
                 tables.groups.entry(name.to_owned()).or_insert(config);
             }
         }
+
         *inner = tables;
         self.save();
         true
     }
 
-    /// Copies these tables back from a slave (201), by the same rule as
-    /// [`crate::metadata::topic::TopicConfigManager::recover_from_slave`].
-    pub fn recover_from_slave(&self, wrapper: SubscriptionGroupWrapper, whole: bool) {
+    /// Restores the tables from a slave's response to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201), by
+    /// the same rule as [`crate::metadata::topic::TopicConfigManager::recover_from_slave`].
+    pub fn recover_from_slave(&self, wrapper: SubscriptionGroupWrapper, has_lost_table: bool) {
         let mut inner = self.inner.write();
-        if !whole && inner.data_version.counter >= wrapper.data_version.counter {
+        if !has_lost_table && inner.data_version.counter >= wrapper.data_version.counter {
             return;
         }
-        let theirs = SubscriptionGroupTables::from(wrapper);
+
+        let slave_tables = SubscriptionGroupTables::from(wrapper);
         inner
             .forbidden_bits_by_group_topic
-            .extend(theirs.forbidden_bits_by_group_topic);
-        inner.groups.extend(theirs.groups);
-        let counter = inner.data_version.counter;
-        inner.data_version = theirs.data_version;
-        inner.data_version.counter = inner.data_version.counter.max(counter);
+            .extend(slave_tables.forbidden_bits_by_group_topic);
+        inner.groups.extend(slave_tables.groups);
+
+        let local_counter = inner.data_version.counter;
+        inner.data_version = slave_tables.data_version;
+        inner.data_version.counter = inner.data_version.counter.max(local_counter);
         self.changed(&mut inner);
     }
 
-    /// Deletes a group's settings. Returns false if the group does not exist. `offsets`: its record
-    /// also deletes the consumer offsets.
-    pub(crate) fn delete(&self, group: &str, offsets: bool) -> Result<bool, PutError> {
+    /// Deletes a group's settings. If `deletes_offsets` is set, the state log record also deletes
+    /// the group's consumer offsets. Returns false if the group does not exist.
+    pub(crate) fn delete(&self, group: &str, deletes_offsets: bool) -> Result<bool, PutError> {
         let mut inner = self.inner.write();
         self.changes_pending_state_log
             .push(MetadataChange::GroupDeleted {
                 group: group.to_owned(),
-                offsets,
+                offsets: deletes_offsets,
             })?;
-        let removed = inner.remove(group);
-        if removed {
+        let was_present = inner.remove(group);
+        if was_present {
             tracing::info!(group, "deleted the consumer group");
             self.changed(&mut inner);
         }
-        Ok(removed)
+        Ok(was_present)
     }
 
     pub fn names(&self) -> Vec<String> {
@@ -283,8 +308,8 @@ impl SubscriptionGroupManager {
         names
     }
 
-    /// Whether a 5.x tool (353) has forbidden an operation of the group on the topic. Reading is
-    /// bit 2, as in permissions.
+    /// Whether a 5.x tool has forbidden an operation of the group on the topic (request 353). `bit`
+    /// selects the operation; reading is bit 2, as in permissions.
     pub fn is_forbidden(&self, group: &str, topic: &str, bit: u32) -> bool {
         let inner = self.inner.read();
         let bits = inner
@@ -294,8 +319,9 @@ impl SubscriptionGroupManager {
         bits.is_some_and(|bits| bits & (1 << bit) != 0)
     }
 
-    /// Forbids or permits an operation of the group on the topic (353). Other topics of the group
-    /// keep theirs, unlike in upstream's `SubscriptionGroupManager.clearForbidden`.
+    /// Forbids or permits an operation of the group on the topic (request 353). The group's
+    /// restrictions on other topics are kept, unlike in upstream's
+    /// `SubscriptionGroupManager.clearForbidden`.
     pub fn forbid(
         &self,
         config: &SubscriptionGroupConfig,
@@ -305,20 +331,22 @@ impl SubscriptionGroupManager {
     ) -> Result<(), PutError> {
         let mut inner = self.inner.write();
         let mut row = inner.row(config);
-        let bits = row.forbidden.get(topic).copied().unwrap_or(0);
-        let changed = if forbidden {
-            bits | 1 << bit
+        let old_bits = row.forbidden.get(topic).copied().unwrap_or(0);
+        let new_bits = if forbidden {
+            old_bits | 1 << bit
         } else {
-            bits & !(1 << bit)
+            old_bits & !(1 << bit)
         };
-        if changed == bits {
+        if new_bits == old_bits {
             return Ok(());
         }
-        if changed == 0 {
+
+        if new_bits == 0 {
             row.forbidden.remove(topic);
         } else {
-            row.forbidden.insert(topic.to_owned(), changed);
+            row.forbidden.insert(topic.to_owned(), new_bits);
         }
+
         self.changes_pending_state_log
             .push(MetadataChange::Groups(vec![row.clone()]))?;
         tracing::info!(
@@ -328,6 +356,7 @@ impl SubscriptionGroupManager {
             forbidden,
             "an operation is forbidden or permitted"
         );
+
         inner.put(&row);
         self.changed(&mut inner);
         Ok(())
@@ -347,6 +376,8 @@ impl SubscriptionGroupManager {
         self.save();
     }
 
+    /// Advances the version, drops the limiters of groups that cannot have a quota any more, and saves
+    /// the tables.
     fn changed(&self, inner: &mut SubscriptionGroupTables) {
         inner.data_version.next_version(self.clock.now_ms());
         let has_attributes = |group: &Arc<SubscriptionGroupConfig>| !group.attributes.is_empty();
@@ -357,8 +388,8 @@ impl SubscriptionGroupManager {
     }
 
     fn save(&self) {
-        // Encoding a large table takes long, and many groups may be created at once. So it is done
-        // later and without the lock.
+        // Encoding a large table is slow, and many groups may be created at once. So the table is
+        // encoded later, outside the lock.
         let inner = Arc::clone(&self.inner);
         self.config_writer.save_later(self.path.clone(), move || {
             let tables = inner.read().clone();
@@ -417,7 +448,7 @@ impl SubscriptionGroupTables {
 
 impl From<SubscriptionGroupWrapper> for SubscriptionGroupTables {
     fn from(wrapper: SubscriptionGroupWrapper) -> Self {
-        let group = |(name, mut config): (String, SubscriptionGroupConfig)| {
+        let named_group = |(name, mut config): (String, SubscriptionGroupConfig)| {
             config.group_name.clone_from(&name);
             (name, Arc::new(config))
         };
@@ -427,14 +458,14 @@ impl From<SubscriptionGroupWrapper> for SubscriptionGroupTables {
             groups: wrapper
                 .subscription_group_table
                 .into_iter()
-                .map(group)
+                .map(named_group)
                 .collect(),
         }
     }
 }
 
 /// Whether this is a system group with its default settings.
-fn is_as_made(row: &SubscriptionGroupStateLogRow) -> bool {
+fn is_default_system_group(row: &SubscriptionGroupStateLogRow) -> bool {
     let name = row.config.group_name.as_str();
     SYSTEM_GROUPS.contains(&name)
         && row.forbidden.is_empty()
@@ -445,7 +476,7 @@ pub fn is_system_group(group: &str) -> bool {
     group.starts_with(SYSTEM_GROUP_PREFIX) || SYSTEM_GROUPS.contains(&group)
 }
 
-/// Why a text is not a valid name for a consumer group.
+/// Why a string is not a valid consumer group name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConsumerGroupName {
     #[error("The specified group is blank.")]

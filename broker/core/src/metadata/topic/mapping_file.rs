@@ -1,7 +1,8 @@
 //! `config/topicQueueMapping.json`, where Apache's broker keeps the mappings of static topics.
 //!
-//! Here a mapping is a part of its topic's settings, so it is logged, copied and deleted with them.
-//! This file is read only after Apache's broker has had the store, and is written for its return.
+//! In this broker, a mapping is part of its topic's settings, so it is logged, replicated and
+//! deleted with them. The file is read only if Apache's broker used the store last, and is written
+//! so that Apache's broker can use the store again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,12 +23,13 @@ struct TopicQueueMappingFile {
     topic_queue_mapping_info_map: BTreeMap<String, TopicQueueMappingDetail>,
 }
 
-/// The file beside `topics.json`.
+/// The path of the mapping file, which is in the same directory as `topics.json`.
 pub(super) fn path(topics_file: &Path) -> PathBuf {
     topics_file.with_file_name("topicQueueMapping.json")
 }
 
-/// Adds the mappings to topics that another program has written to `topics_file`.
+/// Adds the mappings from the mapping file to `topics`, if another program has written
+/// `topics_file`.
 pub(super) fn take_over(
     topics_file: &Path,
     topics: &mut [TopicConfig],

@@ -1,8 +1,8 @@
-//! The topics of this broker: `config/topics.json`, system topics, and topics that are created by a
-//! send.
+//! The topics of this broker: those in `config/topics.json`, system topics, and topics that are
+//! created automatically when a message is sent.
 //!
-//! Readers take a snapshot without a lock, and writers replace the snapshot. It has both the table
-//! and its version, so a registration always sends a matching pair.
+//! Readers take a snapshot without a lock, and writers replace the snapshot. A snapshot contains
+//! both the table and its version, so a registration always sends a matching pair.
 
 mod mapping_file;
 pub(super) mod name;
@@ -38,7 +38,7 @@ use crate::node::registrar::NamesrvRegistrar;
 use crate::node::stats::{BrokerStatsManager, ConsumerGroupGetStats, TopicStats};
 use crate::quota::{QuotaLimiter, QuotaScope, RequestQuotaLimiters};
 
-/// The topic with waiting delayed messages; it has one queue for each delay level.
+/// The topic that holds pending delayed messages, with one queue for each delay level.
 pub const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
 const BENCHMARK_TOPIC: &str = "BenchmarkTest";
 const BENCHMARK_QUEUES: i32 = 1024;
@@ -51,14 +51,15 @@ pub const TRANS_HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 pub const TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_TRANS_OP_HALF_TOPIC";
 /// The half messages of an Apache broker with `transRocksDBEnable`.
 pub const ROCKSDB_TRANS_HALF_TOPIC: &str = "RMQ_SYS_ROCKSDB_TRANS_HALF_TOPIC";
-/// Its op messages.
+/// The op messages of an Apache broker with `transRocksDBEnable`.
 pub const ROCKSDB_TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_ROCKSDB_TRANS_OP_HALF_TOPIC";
-/// Half messages that were given up: their producers were asked too often, or they are too old.
+/// Half messages that were abandoned, because their producers were checked too often or the
+/// messages are too old.
 pub const TRANS_CHECK_MAX_TIME_TOPIC: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
 /// The leases of popped messages, see [`crate::pop`].
 pub const LEASE_TOPIC: &str = "rmq_sys_pop_leases";
-/// The records of [`crate::state_log`]. It is not in the table of topics, so clients cannot read
-/// it.
+/// The records of [`crate::state_log`]. This topic is not in the topic table, so clients cannot
+/// read it.
 pub const STATE_TOPIC: &str = store::STATE_TOPIC;
 /// Upstream's topic for POP checkpoints is this prefix and the name of the cluster.
 pub const REVIVE_TOPIC_PREFIX: &str = "rmq_sys_REVIVE_LOG_";
@@ -123,24 +124,24 @@ const UNIT_SUB: i32 = 2;
 pub struct Topic {
     /// The settings.
     pub config: TopicConfig,
-    /// Whether clients may send to it at all.
+    /// Whether clients may send to the topic at all, regardless of its permission.
     pub accepts_client_sends: bool,
-    /// Whether the newest message of each key stays (`cleanup.policy=COMPACTION`).
+    /// Whether compaction keeps the newest message of each key (`cleanup.policy=COMPACTION`).
     pub is_compacted: bool,
-    /// Whether it is the parent of lite topics (`message.type=LITE`).
+    /// Whether the topic is the parent of lite topics (`message.type=LITE`).
     pub is_lite_parent: bool,
     /// Enforces the quota in the attributes, if there is one.
     pub quota: Option<Arc<QuotaLimiter>>,
-    /// Set if its message groups or lite topics are spread over all broker groups.
+    /// Set if the topic's message groups or lite topics are spread over all broker groups.
     pub order_queue_layout: Option<Box<OrderTopicQueueLayout>>,
-    /// Whether the name servers know the topic. Until then, responses to its sends are delayed for
-    /// a moment, so that a client that then asks for the route finds it.
+    /// Whether the topic is registered with the name servers. Until it is, send responses are
+    /// delayed briefly, so that a client that then requests the route finds the topic.
     is_registered_with_namesrv: AtomicBool,
-    /// Created when it is needed, because most of 100,000 topics may never be used.
+    /// Created on first use, because most of 100,000 topics may never be used.
     runtime_state: OnceLock<Box<TopicRuntimeState>>,
 }
 
-/// What a topic needs when it gets its first message or reader.
+/// The queues and statistics of a topic, which it needs only once it has a message or a reader.
 #[derive(Default)]
 struct TopicRuntimeState {
     queues: Box<[OnceLock<Arc<ConsumeQueue>>]>,
@@ -149,27 +150,30 @@ struct TopicRuntimeState {
 }
 
 impl Topic {
-    /// A topic with these settings. It takes over the queues and counters of the previous one.
-    pub fn new(config: TopicConfig, before: Option<&Self>) -> Self {
-        let runtime_state = match before.and_then(|before| before.runtime_state.get()) {
-            Some(before) => {
-                let kept = |at| before.queues.get(at).cloned().unwrap_or_default();
+    /// Creates a topic with these settings. If it replaces `previous`, it inherits the open queues,
+    /// the quota usage and the registration state from that topic.
+    pub fn new(config: TopicConfig, previous: Option<&Self>) -> Self {
+        let runtime_state = match previous.and_then(|topic| topic.runtime_state.get()) {
+            Some(old_state) => {
+                let inherit_queue =
+                    |index| old_state.queues.get(index).cloned().unwrap_or_default();
                 OnceLock::from(Box::new(TopicRuntimeState {
-                    queues: (0..queues_of(&config)).map(kept).collect(),
+                    queues: (0..queue_count(&config)).map(inherit_queue).collect(),
                     ..TopicRuntimeState::default()
                 }))
             }
             None => OnceLock::new(),
         };
+
         let quota = Quota::of_attributes(&config.attributes);
-        let used = before.and_then(|before| before.quota.as_ref());
+        let old_limiter = previous.and_then(|topic| topic.quota.as_ref());
         Self {
-            quota: QuotaLimiter::new(QuotaScope::Topic, quota, used),
+            quota: QuotaLimiter::new(QuotaScope::Topic, quota, old_limiter),
             accepts_client_sends: may_be_sent_to(&config.topic_name),
             is_compacted: is_compacted(&config),
             is_lite_parent: lite::is_parent(&config.attributes),
-            order_queue_layout: OrderTopicQueueLayout::new(&config, before),
-            is_registered_with_namesrv: AtomicBool::new(before.is_some_and(Self::is_registered)),
+            order_queue_layout: OrderTopicQueueLayout::new(&config, previous),
+            is_registered_with_namesrv: AtomicBool::new(previous.is_some_and(Self::is_registered)),
             config,
             runtime_state,
         }
@@ -178,7 +182,7 @@ impl Topic {
     fn runtime_state(&self) -> &TopicRuntimeState {
         self.runtime_state.get_or_init(|| {
             Box::new(TopicRuntimeState {
-                queues: (0..queues_of(&self.config))
+                queues: (0..queue_count(&self.config))
                     .map(|_| OnceLock::new())
                     .collect(),
                 ..TopicRuntimeState::default()
@@ -186,18 +190,20 @@ impl Topic {
         })
     }
 
-    /// Whether the name servers know it.
+    /// Whether the topic is registered with the name servers.
     pub fn is_registered(&self) -> bool {
         self.is_registered_with_namesrv.load(Ordering::Relaxed)
     }
 
-    /// Notes that the name servers know the topic, or that answers should not wait for that again.
+    /// Records that the topic is registered with the name servers, or that responses should no
+    /// longer wait for its registration.
     pub fn set_registered(&self) {
         self.is_registered_with_namesrv
             .store(true, Ordering::Relaxed);
     }
 
-    /// The quotas of a request for this topic, whose user has the quota `user`.
+    /// The quotas that apply to a request for this topic. `user` is the quota of the requesting
+    /// user.
     #[inline]
     pub fn quotas<'a>(&'a self, user: Option<&'a Arc<QuotaLimiter>>) -> RequestQuotaLimiters<'a> {
         RequestQuotaLimiters {
@@ -212,13 +218,14 @@ impl Topic {
         &self.config.topic_name
     }
 
-    /// The write queues of all broker groups, if they count for this topic and are known.
+    /// The write queue counts of all broker groups, if this topic is spread over them and the
+    /// counts are known.
     pub fn order_queues(&self) -> Option<&OrderTopicQueueCounts> {
         self.order_queue_layout.as_ref()?.queue_counts.as_ref()
     }
 
-    /// The queue for a message that was sent a while ago: the topic may have fewer queues now, and
-    /// nobody would read the others.
+    /// Maps the queue id of a message that was sent earlier to a queue that still exists. The topic
+    /// may have fewer queues now, and nobody would read the removed ones.
     pub fn queue_now(&self, queue_id: i32) -> i32 {
         let queues = self
             .config
@@ -247,7 +254,7 @@ impl Topic {
         }
     }
 
-    /// Counters of stored messages. They are looked up only once.
+    /// The statistics of messages stored in this topic. The lookup in `manager` is cached.
     pub fn stats(&self, manager: &BrokerStatsManager) -> &TopicStats {
         self.runtime_state()
             .stats
@@ -256,18 +263,18 @@ impl Topic {
 
     /// Counters of messages that a group has read from this topic.
     pub fn group_stats(&self, manager: &BrokerStatsManager, group: &str) -> ConsumerGroupGetStats {
-        let all = &self.runtime_state().group_stats;
-        if let Some(stats) = all.read().get(group) {
+        let stats_by_group = &self.runtime_state().group_stats;
+        if let Some(stats) = stats_by_group.read().get(group) {
             return stats.clone();
         }
         let stats = manager.group(stats_name(&self.config.topic_name), stats_name(group));
-        all.write().insert(group.into(), stats.clone());
+        stats_by_group.write().insert(group.into(), stats.clone());
         stats
     }
 }
 
-/// The name in the statistics. All light queues are counted together, because there may be very
-/// many (upstream `LmqBrokerStatsManager`).
+/// The name under which a topic or group appears in the statistics. All light queues are counted
+/// together, because there may be very many (upstream `LmqBrokerStatsManager`).
 fn stats_name(name: &str) -> &str {
     if store::is_light_queue(name) {
         store::LIGHT_QUEUE_PREFIX
@@ -281,12 +288,12 @@ fn is_compacted(config: &TopicConfig) -> bool {
     policy.is_some_and(|policy| policy.eq_ignore_ascii_case("COMPACTION"))
 }
 
-fn queues_of(config: &TopicConfig) -> usize {
+fn queue_count(config: &TopicConfig) -> usize {
     let count = config.read_queue_nums.max(config.write_queue_nums);
     usize::try_from(count).unwrap_or(0)
 }
 
-/// The values in a send that are used to create its topic.
+/// The fields of a send request that are used to create its topic automatically.
 #[derive(Clone, Copy, Debug)]
 pub struct AutoCreateTopicParams<'a> {
     /// The topic to create.
@@ -321,7 +328,7 @@ pub struct TopicConfigManager {
     clock: Arc<dyn Clock>,
     registrar: NamesrvRegistrar,
     changes_pending_state_log: Arc<UnloggedMetadataChanges>,
-    /// The rounds that keep each [`OrderTopicQueueLayout`] up to date.
+    /// Tracks the sync rounds that keep each [`OrderTopicQueueLayout`] up to date.
     pub order_layout_sync_tracker: OrderTopicLayoutPeerSyncTracker,
 }
 
@@ -335,9 +342,9 @@ impl TopicConfigManager {
         registrar: NamesrvRegistrar,
         unlogged: Arc<UnloggedMetadataChanges>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<TopicsJsonFile> = config_file::read(&path)?;
-        let mut stored = stored.unwrap_or_default();
+        let mut stored = config_file::read::<TopicsJsonFile>(&path)?.unwrap_or_default();
         mapping_file::take_over(&path, &mut stored.topic_config_table)?;
+
         let mut topics = TopicsByName::default();
         for topic in stored.topic_config_table {
             check_attributes(&topic).map_err(|reason| {
@@ -348,20 +355,26 @@ impl TopicConfigManager {
             })?;
             topics.put(Arc::new(Topic::new(topic, None)));
         }
-        let wanted = system_topics(config);
-        for topic in &wanted {
-            let present = topics.get(topic.topic_name.as_str());
+
+        let system_configs = system_topics(config);
+        for topic in &system_configs {
             // System topics are reset at each start, whatever the file contains (upstream
             // `TopicConfigManager.init`).
-            if present.is_none_or(|p| {
-                p.config.perm != topic.perm || p.config.read_queue_nums != topic.read_queue_nums
-            }) {
+            let is_up_to_date = topics
+                .get(topic.topic_name.as_str())
+                .is_some_and(|existing| {
+                    existing.config.perm == topic.perm
+                        && existing.config.read_queue_nums == topic.read_queue_nums
+                });
+            if !is_up_to_date {
                 topics.put(Arc::new(Topic::new(topic.clone(), None)));
             }
         }
+
         // The first registration contains all these topics, and clients cannot find the broker
-        // before it.
+        // before that registration.
         topics.iter().for_each(|t| t.set_registered());
+
         let mut version = stored.data_version;
         version.next_version(clock.now_ms());
         let table = TopicTable::new(topics, version);
@@ -369,7 +382,7 @@ impl TopicConfigManager {
             saves_queue_mappings: AtomicBool::new(table.has_static_topics()),
             table: ArcSwap::from_pointee(table),
             write_lock: Mutex::new(()),
-            system_topics: wanted.into_iter().map(|t| t.topic_name).collect(),
+            system_topics: system_configs.into_iter().map(|t| t.topic_name).collect(),
             serves_light_queues: config.enable_lmq,
             path,
             config_writer,
@@ -385,31 +398,38 @@ impl TopicConfigManager {
         self.table.load()
     }
 
-    /// The current topics, for longer use.
+    /// The current topics. Unlike [`Self::table`], the result may be held for a long time.
     pub fn snapshot(&self) -> Arc<TopicTable> {
         self.table.load_full()
     }
 
     /// A topic by name.
     pub fn get(&self, topic: &str) -> Option<Arc<Topic>> {
-        let known = self.table.load().get(topic).cloned();
-        known.or_else(|| self.light_queue(topic))
+        let configured_topic = self.table.load().get(topic).cloned();
+        configured_topic.or_else(|| self.light_queue(topic))
     }
 
-    /// The topic of a light queue. Each exists, with one queue, and none is in the table. That of a
-    /// lite topic has the permission and the quota of its parent.
+    /// The implicit topic of a light queue; `None` if the name is not that of a light queue, or
+    /// light queues are disabled.
+    ///
+    /// Every light queue exists with a single queue, and none is in the table. A lite topic has the
+    /// permission and the quota of its parent topic.
     pub fn light_queue(&self, topic: &str) -> Option<Arc<Topic>> {
-        (self.serves_light_queues && store::is_light_queue(topic)).then(|| {
-            let mut topic = Topic::new(TopicConfig::new(topic, 1, perm::READ | perm::WRITE), None);
-            let table = self.table.load();
-            let lite = lite::parse_queue_name(topic.name());
-            if let Some(parent) = lite.and_then(|(parent, _)| table.get(parent)) {
-                topic.config.perm &= parent.config.perm;
-                topic.quota.clone_from(&parent.quota);
-            }
-            topic.set_registered();
-            Arc::new(topic)
-        })
+        if !self.serves_light_queues || !store::is_light_queue(topic) {
+            return None;
+        }
+
+        let config = TopicConfig::new(topic, 1, perm::READ | perm::WRITE);
+        let mut light_topic = Topic::new(config, None);
+        let table = self.table.load();
+        if let Some(parent) =
+            lite::parse_queue_name(topic).and_then(|(parent, _)| table.get(parent))
+        {
+            light_topic.config.perm &= parent.config.perm;
+            light_topic.quota.clone_from(&parent.quota);
+        }
+        light_topic.set_registered();
+        Some(Arc::new(light_topic))
     }
 
     /// Whether this is the name of a system topic, which requests can neither create nor delete.
@@ -424,11 +444,11 @@ impl TopicConfigManager {
         &self.system_topics
     }
 
-    /// Checks that a request may create those of these topics that do not exist.
+    /// Checks that there is room for the topics in `names` that do not exist yet.
     ///
     /// # Errors
     ///
-    /// If the table would grow beyond `maxTopics`.
+    /// Fails if the table would grow beyond `maxTopics`.
     pub fn check_room<'a>(
         &self,
         config: &BrokerConfig,
@@ -436,8 +456,10 @@ impl TopicConfigManager {
     ) -> Result<(), TooManyTopics> {
         let table = self.table.load();
         let is_new = |name: &&str| table.get(name).is_none();
-        let new = names.into_iter().filter(is_new).count();
-        if new > 0 && table.len() + new > usize::try_from(config.max_topics).unwrap_or(0) {
+        let new_count = names.into_iter().filter(is_new).count();
+        if new_count > 0
+            && table.len() + new_count > usize::try_from(config.max_topics).unwrap_or(0)
+        {
             return Err(TooManyTopics(config.max_topics));
         }
         Ok(())
@@ -450,44 +472,50 @@ impl TopicConfigManager {
             return Ok(());
         }
         let names: Vec<String> = configs.iter().map(|c| c.topic_name.clone()).collect();
+
         let _writing = self.write_lock.lock();
         self.changes_pending_state_log
             .push(MetadataChange::Topics(configs.clone()))?;
-        let before = self.table.load_full();
-        let mut topics = before.topics.clone();
-        let mut concerns_others = false;
+
+        let old_table = self.table.load_full();
+        let mut topics = old_table.topics.clone();
+        let mut affects_placement = false;
         for config in configs {
-            let existing = before.get(&config.topic_name).map(|t| &**t);
-            concerns_others |= is_placed(&config) || existing.is_some_and(|t| is_placed(&t.config));
+            let existing = old_table.get(&config.topic_name).map(|t| &**t);
+            affects_placement |=
+                is_placed(&config) || existing.is_some_and(|t| is_placed(&t.config));
             topics.put(Arc::new(Topic::new(config, existing)));
         }
-        self.publish(&before, topics);
+        self.publish(&old_table, topics);
+
         self.registrar.topics_changed(names);
-        if concerns_others {
+        if affects_placement {
             self.order_layout_sync_tracker.announce();
         }
         Ok(())
     }
 
-    /// Creates the topic of a send from the template that the producer names. Returns `None` if
-    /// that is not allowed.
+    /// Creates the topic of a send request from the template that the producer names. Returns
+    /// `None` if the template is missing or lacks the inherit permission.
     pub fn create_in_send(
         &self,
         request: AutoCreateTopicParams<'_>,
         remote: SocketAddr,
     ) -> Result<Option<Arc<Topic>>, PutError> {
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
-        if let Some(topic) = before.get(request.topic) {
+        let old_table = self.table.load_full();
+        if let Some(topic) = old_table.get(request.topic) {
             return Ok(Some(Arc::clone(topic)));
         }
-        let Some(template) = before.get(request.default_topic).map(|t| &t.config) else {
+
+        let Some(template) = old_table.get(request.default_topic).map(|t| &t.config) else {
             return Ok(None);
         };
         if template.perm & perm::INHERIT == 0 {
             tracing::warn!(topic = request.topic, template = request.default_topic, %remote, "the template topic has no inherit permission");
             return Ok(None);
         }
+
         let queues = request
             .default_queue_nums
             .min(template.write_queue_nums)
@@ -505,8 +533,9 @@ impl TopicConfigManager {
             },
             ..TopicConfig::default()
         };
+
         tracing::info!(topic = request.topic, queues, %remote, "created by a send");
-        let topic = self.insert(&before, config)?;
+        let topic = self.insert(&old_table, config)?;
         self.registrar.created_by_send(topic.config.clone());
         Ok(Some(topic))
     }
@@ -518,119 +547,130 @@ impl TopicConfigManager {
         topic: &str,
         queues: i32,
         perm: i32,
-        unit: bool,
+        is_unit_mode: bool,
     ) -> Result<Arc<Topic>, PutError> {
         if let Some(topic) = self.get(topic) {
             return Ok(topic);
         }
+
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
-        if let Some(topic) = before.get(topic) {
+        let old_table = self.table.load_full();
+        if let Some(topic) = old_table.get(topic) {
             return Ok(Arc::clone(topic));
         }
+
         let config = TopicConfig {
             topic_name: topic.to_owned(),
             read_queue_nums: queues,
             write_queue_nums: queues,
             perm,
-            topic_sys_flag: if unit { UNIT_SUB } else { 0 },
+            topic_sys_flag: if is_unit_mode { UNIT_SUB } else { 0 },
             ..TopicConfig::default()
         };
-        self.insert(&before, config)
+        self.insert(&old_table, config)
     }
 
-    /// Replaces the table by the master's (21), except system topics that exist only on this
-    /// broker. Returns false if the version is the same. The queues of a topic that the master has
-    /// deleted are kept until its messages are deleted from the log, because the next message shows
-    /// whether the topic was created again.
+    /// Replaces the table with the master's response to GET_ALL_TOPIC_CONFIG (21), keeping system
+    /// topics that exist only on this broker. Returns false, and changes nothing, if the versions
+    /// are equal.
+    ///
+    /// The queues of a topic that the master has deleted are kept until its messages are deleted
+    /// from the log, because the next message shows whether the topic was created again.
     pub fn sync_from_master(
         &self,
         version: DataVersion,
         configs: BTreeMap<String, TopicConfig>,
     ) -> bool {
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
-        if before.version == version {
+        let old_table = self.table.load_full();
+        if old_table.version == version {
             return false;
         }
+
         let mut topics = TopicsByName::default();
         for (name, mut config) in configs {
-            // The name is used for a directory.
+            // The name becomes a directory name, so it must be validated.
             if let Err(reason) = validate_name(&name) {
                 tracing::warn!(topic = name, %reason, "ignored a topic of the master");
                 continue;
             }
             config.topic_name.clone_from(&name);
-            topics.put(kept_or_new(before.get(&name), &config));
+            topics.put(replicated_topic(old_table.get(&name), &config));
         }
-        for topic in self.system_topic_configs(&before) {
+
+        for topic in self.system_topic_configs(&old_table) {
             topics.put_if_absent(topic);
         }
         self.store(TopicTable::new(topics, version));
         true
     }
 
-    /// Copies this broker's table back from a slave (21), if the log does not have it. `whole`: the
-    /// broker has lost its own table, so the slave's is used. Otherwise the table with more changes
-    /// is used. A topic that exists only on this broker is kept.
+    /// Restores the table from a slave's response to GET_ALL_TOPIC_CONFIG (21), if the state log
+    /// does not have it.
+    ///
+    /// If `has_lost_table` is set, this broker has lost its own table, so the slave's is always
+    /// used. Otherwise the slave's table is used only if it has seen more changes. Topics that
+    /// exist only on this broker are kept.
     pub fn recover_from_slave(
         &self,
-        version: DataVersion,
+        mut version: DataVersion,
         configs: BTreeMap<String, TopicConfig>,
-        whole: bool,
+        has_lost_table: bool,
     ) {
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
-        if !whole && before.version.counter >= version.counter {
+        let old_table = self.table.load_full();
+        if !has_lost_table && old_table.version.counter >= version.counter {
             return;
         }
-        let mut topics = before.topics.clone();
+
+        let mut topics = old_table.topics.clone();
         for (name, mut config) in configs {
             if let Err(reason) = validate_name(&name) {
                 tracing::warn!(topic = name, %reason, "ignored a topic of the slave");
                 continue;
             }
             config.topic_name.clone_from(&name);
-            let topic = Topic::new(config, before.get(&name).map(|t| &**t));
+            let topic = Topic::new(config, old_table.get(&name).map(|t| &**t));
             topics.put(Arc::new(topic));
         }
+
         // The version must differ from the slave's, so that the slave gets the topics that only
         // this broker has.
-        let mut version = version;
-        version.counter = version.counter.max(before.version.counter);
+        version.counter = version.counter.max(old_table.version.counter);
         version.next_version(self.clock.now_ms());
         self.store(TopicTable::new(topics, version));
     }
 
-    /// Shows changes from the log. `None` stands for a deletion.
+    /// Applies changes from the state log, by topic name. `None` deletes the topic.
     pub(crate) fn apply_logged(&self, changes: BTreeMap<String, Option<TopicConfig>>) {
         if changes.is_empty() {
             return;
         }
+
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
-        let mut topics = before.topics.clone();
+        let old_table = self.table.load_full();
+        let mut topics = old_table.topics.clone();
         for (name, config) in changes {
             match config {
-                Some(config) => topics.put(kept_or_new(before.get(&name), &config)),
+                Some(config) => topics.put(replicated_topic(old_table.get(&name), &config)),
                 None => topics.remove(&name),
             }
         }
-        self.publish(&before, topics);
+        self.publish(&old_table, topics);
     }
 
     /// Replaces the table. System topics that are not among the new ones are kept.
     pub(crate) fn replace(&self, configs: Vec<TopicConfig>) {
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
+        let old_table = self.table.load_full();
         let mut topics = TopicsByName::default();
         for config in configs {
-            topics.put(kept_or_new(before.get(&config.topic_name), &config));
+            topics.put(replicated_topic(old_table.get(&config.topic_name), &config));
         }
-        for topic in self.system_topic_configs(&before) {
+        for topic in self.system_topic_configs(&old_table) {
             topics.put_if_absent(topic);
         }
-        self.publish(&before, topics);
+        self.publish(&old_table, topics);
         self.registrar.register_all();
     }
 
@@ -642,102 +682,117 @@ impl TopicConfigManager {
         self.system_topics.iter().filter_map(|name| table.get(name))
     }
 
-    /// All topics except the system topics, which each broker creates itself, by name. They
-    /// include all unlogged changes.
+    /// The settings of all topics, sorted by name and including all unlogged changes. System topics
+    /// are omitted, because each broker creates them itself.
     pub fn rows(&self) -> Vec<TopicConfig> {
+        // Wait for a writer that has queued a change but not yet published it.
         drop(self.write_lock.lock());
         let table = self.table.load_full();
-        let topics = table.sorted().iter();
-        topics
+        table
+            .sorted()
+            .iter()
             .filter(|t| !self.system_topics.iter().any(|s| s == t.name()))
             .map(|t| t.config.clone())
             .collect()
     }
 
-    /// Removes a topic from the table. Returns false if it does not exist. The state log appends
-    /// the record, and ends the deletion.
+    /// Removes a topic from the table. Returns false if it does not exist. The state log then
+    /// appends the deletion record, and calls [`UnloggedMetadataChanges::end_topic_deletion`].
     pub(crate) fn delete(&self, topic: &str) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
         self.changes_pending_state_log.begin_topic_deletion(topic)?;
-        let before = self.table.load_full();
-        let Some(deleted) = before.get(topic) else {
+        let old_table = self.table.load_full();
+        let Some(deleted_topic) = old_table.get(topic) else {
             return Ok(false);
         };
-        let mut topics = before.topics.clone();
+
+        let mut topics = old_table.topics.clone();
         topics.remove(topic);
-        self.publish(&before, topics);
-        if deleted.order_queue_layout.is_some() {
+        self.publish(&old_table, topics);
+
+        if deleted_topic.order_queue_layout.is_some() {
             self.order_layout_sync_tracker.announce();
         }
         self.registrar.register_all();
         Ok(true)
     }
 
-    /// Sets the order flag of exactly those topics that the KV configuration of the name servers
-    /// contains.
+    /// Sets the order flag on the topics in `ordered`, the KV configuration of the name servers,
+    /// and clears it on all others.
     pub fn update_order_topics(&self, ordered: &BTreeMap<String, String>) {
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
+        let old_table = self.table.load_full();
+
         // This runs after each registration, and mostly finds nothing to change.
-        let listed = || ordered.keys().filter_map(|name| before.get(name));
-        if listed().all(|t| t.config.order) && listed().count() == before.topics.order_topic_count {
+        let listed_topics = || ordered.keys().filter_map(|name| old_table.get(name));
+        let is_up_to_date = listed_topics().all(|topic| topic.config.order)
+            && listed_topics().count() == old_table.topics.order_topic_count;
+        if is_up_to_date {
             return;
         }
-        let mut topics = before.topics.clone();
-        let mut changed = Vec::new();
-        for topic in before.iter() {
+
+        let mut topics = old_table.topics.clone();
+        let mut changed_configs = Vec::new();
+        for topic in old_table.iter() {
             let order = ordered.contains_key(topic.name());
             if topic.config.order != order {
                 let config = TopicConfig {
                     order,
                     ..topic.config.clone()
                 };
-                changed.push(config.clone());
+                changed_configs.push(config.clone());
                 topics.put(Arc::new(Topic::new(config, Some(topic))));
             }
         }
-        let names: Vec<&str> = changed.iter().map(|c| c.topic_name.as_str()).collect();
-        // If this is refused, the next registration tries again.
-        let proposed = self
+
+        let names: Vec<&str> = changed_configs
+            .iter()
+            .map(|c| c.topic_name.as_str())
+            .collect();
+        // If the state log rejects the change, the next registration retries it.
+        let push_result = self
             .changes_pending_state_log
-            .push(MetadataChange::Topics(changed.clone()));
-        if proposed.is_ok() {
+            .push(MetadataChange::Topics(changed_configs.clone()));
+        if push_result.is_ok() {
             tracing::info!(
                 topics = names.join(","),
                 "took over from the name servers which topics are ordered"
             );
-            self.publish(&before, topics);
+            self.publish(&old_table, topics);
         }
     }
 
     /// Updates the template for automatically created topics (TBW102) from `autoCreateTopicEnable`
     /// and `defaultTopicQueueNums`.
     pub fn update_auto_create_template(&self, config: &BrokerConfig) {
-        let wanted = template(config);
+        let new_template = template(config);
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
-        let existing = before.get(AUTO_CREATE_TOPIC_KEY_TOPIC);
-        let is_so = |topic: &Arc<Topic>| {
-            let topic = &topic.config;
-            (topic.perm, topic.write_queue_nums) == (wanted.perm, wanted.write_queue_nums)
+        let old_table = self.table.load_full();
+
+        let existing = old_table.get(AUTO_CREATE_TOPIC_KEY_TOPIC);
+        let is_up_to_date = |topic: &Arc<Topic>| {
+            topic.config.perm == new_template.perm
+                && topic.config.write_queue_nums == new_template.write_queue_nums
         };
-        if existing.is_some_and(is_so) {
+        if existing.is_some_and(is_up_to_date) {
             return;
         }
-        let topic = Arc::new(Topic::new(wanted, existing.map(|t| &**t)));
+
+        let topic = Arc::new(Topic::new(new_template, existing.map(|t| &**t)));
         topic.set_registered();
-        let mut topics = before.topics.clone();
+        let mut topics = old_table.topics.clone();
         topics.put(topic);
-        self.publish(&before, topics);
+        self.publish(&old_table, topics);
         self.registrar
             .topics_changed(vec![AUTO_CREATE_TOPIC_KEY_TOPIC.to_owned()]);
     }
 
-    /// Changes the version and registers again, because the broker's permission has changed.
+    /// Advances the version and registers all topics again. Call this when the broker's permission
+    /// has changed.
     pub fn touch(&self) {
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
-        self.publish(&before, before.topics.clone());
+        let old_table = self.table.load_full();
+        self.publish(&old_table, old_table.topics.clone());
         self.registrar.register_all();
     }
 
@@ -747,24 +802,26 @@ impl TopicConfigManager {
         self.save(self.table.load_full());
     }
 
+    /// Adds a new topic, queues it for the state log and registers it. The caller holds `write_lock`.
     fn insert(
         &self,
-        before: &Arc<TopicTable>,
+        old_table: &Arc<TopicTable>,
         config: TopicConfig,
     ) -> Result<Arc<Topic>, PutError> {
         self.changes_pending_state_log
             .push(MetadataChange::Topics(vec![config.clone()]))?;
         let name = config.topic_name.clone();
         let topic = Arc::new(Topic::new(config, None));
-        let mut topics = before.topics.clone();
+        let mut topics = old_table.topics.clone();
         topics.put(Arc::clone(&topic));
-        self.publish(before, topics);
+        self.publish(old_table, topics);
         self.registrar.topics_changed(vec![name]);
         Ok(topic)
     }
 
-    fn publish(&self, before: &TopicTable, topics: TopicsByName) {
-        let mut version = before.version;
+    /// Replaces the table with `topics`, under the version that follows that of `old_table`.
+    fn publish(&self, old_table: &TopicTable, topics: TopicsByName) {
+        let mut version = old_table.version;
         version.next_version(self.clock.now_ms());
         self.store(TopicTable::new(topics, version));
     }
@@ -776,19 +833,20 @@ impl TopicConfigManager {
     }
 
     fn save(&self, table: Arc<TopicTable>) {
-        let is_needed = table.has_static_topics();
-        if self
+        // Once the mapping file has been written, it is kept up to date even without static topics.
+        let has_static_topics = table.has_static_topics();
+        let had_static_topics = self
             .saves_queue_mappings
-            .fetch_or(is_needed, Ordering::Relaxed)
-            || is_needed
-        {
+            .fetch_or(has_static_topics, Ordering::Relaxed);
+        if has_static_topics || had_static_topics {
             let path = mapping_file::path(&self.path);
             let table = Arc::clone(&table);
             self.config_writer
                 .save_later(path, move || mapping_file::encode(&table));
         }
-        // Encoding a large table takes long, and there may be many changes at once, so it is done
-        // later.
+
+        // Encoding a large table is slow, and there may be many changes at once, so the table is
+        // encoded later.
         self.config_writer.save_later(self.path.clone(), move || {
             let text = json::to_string_pretty(&table.wrapper(table.sorted()));
             config_file::with_checksum(&text)
@@ -796,9 +854,10 @@ impl TopicConfigManager {
     }
 }
 
-/// The new entry for a topic of another leader, which has registered it with the name servers.
-fn kept_or_new(before: Option<&Arc<Topic>>, config: &TopicConfig) -> Arc<Topic> {
-    let topic = match before {
+/// The table entry for a topic that was replicated from a master, which has already registered it
+/// with the name servers. Reuses `previous` if its settings are unchanged.
+fn replicated_topic(previous: Option<&Arc<Topic>>, config: &TopicConfig) -> Arc<Topic> {
+    let topic = match previous {
         Some(topic) if topic.config == *config => Arc::clone(topic),
         existing => Arc::new(Topic::new(config.clone(), existing.map(|t| &**t))),
     };
@@ -816,9 +875,10 @@ fn topic(name: &str, queues: i32, perm: i32) -> TopicConfig {
     }
 }
 
-/// The template for automatically created topics. Without the inherit permission it creates none.
+/// The template for automatically created topics. It has the inherit permission, without which no
+/// topic can be created from it, only if `autoCreateTopicEnable` is set.
 fn template(config: &BrokerConfig) -> TopicConfig {
-    let inherits = if config.auto_create_topic_enable {
+    let inherit_bit = if config.auto_create_topic_enable {
         perm::INHERIT
     } else {
         0
@@ -826,21 +886,23 @@ fn template(config: &BrokerConfig) -> TopicConfig {
     topic(
         AUTO_CREATE_TOPIC_KEY_TOPIC,
         config.default_topic_queue_nums,
-        perm::READ | perm::WRITE | inherits,
+        perm::READ | perm::WRITE | inherit_bit,
     )
 }
 
+/// The settings of the system topics that a broker with this configuration has.
 fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     let read_write = perm::READ | perm::WRITE;
-    let usable = |enabled: bool| {
+    let perm_if_enabled = |enabled: bool| {
         if enabled {
             read_write | perm::INHERIT
         } else {
             perm::INHERIT
         }
     };
-    let levels = config::broker::parse_delay_levels(&config.message_delay_level)
-        .map_or(0, |l| i32::try_from(l.len()).unwrap_or(0));
+    let delay_level_count = config::broker::parse_delay_levels(&config.message_delay_level)
+        .map_or(0, |levels| i32::try_from(levels.len()).unwrap_or(0));
+
     let mut topics = vec![
         topic(SELF_TEST_TOPIC, 1, read_write),
         template(config),
@@ -848,11 +910,15 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
         topic(
             &config.broker_cluster_name,
             CLUSTER_TOPIC_QUEUES,
-            usable(config.cluster_topic_enable),
+            perm_if_enabled(config.cluster_topic_enable),
         ),
-        topic(&config.broker_name, 1, usable(config.broker_topic_enable)),
+        topic(
+            &config.broker_name,
+            1,
+            perm_if_enabled(config.broker_topic_enable),
+        ),
         topic(OFFSET_MOVED_EVENT, 1, read_write),
-        topic(SCHEDULE_TOPIC, levels.max(1), read_write),
+        topic(SCHEDULE_TOPIC, delay_level_count.max(1), read_write),
         topic(TRANS_HALF_TOPIC, 1, read_write),
         topic(TRANS_OP_HALF_TOPIC, 1, read_write),
         topic(
@@ -861,16 +927,18 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
             read_write,
         ),
     ];
+
     if config.timer_wheel_enable {
         topics.push(topic(store::TIMER_TOPIC, 1, read_write));
     }
     if config.trace_topic_enable {
         topics.push(topic(&config.msg_trace_topic_name, 1, read_write));
     }
-    // The broker and the cluster may have the same name. Then the first of the two topics is kept,
-    // which has more queues.
-    let mut seen = std::collections::HashSet::new();
-    topics.retain(|t| seen.insert(t.topic_name.clone()));
+
+    // The broker and the cluster may have the same name. In that case the cluster's topic is kept,
+    // which comes first and has more queues.
+    let mut unique_names = std::collections::HashSet::new();
+    topics.retain(|t| unique_names.insert(t.topic_name.clone()));
     topics
 }
 
@@ -905,7 +973,8 @@ pub enum InvalidTopicConfig {
     Mapping(#[from] QueueMappingError),
 }
 
-/// Checks the numbers of queues and the permission in a request.
+/// Validates the topic settings of a request: the queue counts, the permission, the attributes and
+/// the mapping.
 pub fn validate_config(config: &TopicConfig) -> Result<(), InvalidTopicConfig> {
     for (field, queues) in [
         ("readQueueNums", config.read_queue_nums),
@@ -919,6 +988,7 @@ pub fn validate_config(config: &TopicConfig) -> Result<(), InvalidTopicConfig> {
         return Err(InvalidTopicConfig::Permission(config.perm));
     }
     check_attributes(config)?;
+
     let queues = config.read_queue_nums.min(config.write_queue_nums);
     if let Some(mapping) = &config.mapping_detail {
         mapping.check_queues(queues)?;
@@ -926,7 +996,7 @@ pub fn validate_config(config: &TopicConfig) -> Result<(), InvalidTopicConfig> {
     Ok(())
 }
 
-/// Refuses a topic whose attributes or mapping need a kind of storage that this broker does not
+/// Rejects a topic whose attributes or mapping need a kind of storage that this broker does not
 /// have. Otherwise its messages would be lost or misread later.
 pub fn check_attributes(config: &TopicConfig) -> Result<(), InvalidTopicConfig> {
     let mapping = config.mapping_detail.as_ref();
@@ -936,6 +1006,7 @@ pub fn check_attributes(config: &TopicConfig) -> Result<(), InvalidTopicConfig> 
             queue,
         });
     }
+
     match config.attributes.get("queue.type") {
         Some(queue_type) if queue_type.eq_ignore_ascii_case("BatchCQ") => {
             Err(InvalidTopicConfig::BatchConsumeQueue {
@@ -1172,7 +1243,7 @@ mod tests {
     }
 
     #[test]
-    fn names() {
+    fn topic_names_are_validated() {
         assert!(validate_name("a%|_-9").is_ok());
         assert!(validate_name(&"x".repeat(127)).is_ok());
         assert!(validate_name(&format!("%RETRY%{}", "x".repeat(200))).is_ok());

@@ -1,8 +1,8 @@
-//! How a broker group knows the [`OrderTopicQueueCounts`] of its topics.
+//! How a broker group learns the [`OrderTopicQueueCounts`] of its topics.
 //!
-//! The name servers know only the groups that are up. So each group keeps the list of all queues in
-//! an attribute of the topic, and its master corrects it in rounds, in which it asks the other
-//! masters (`docs/adr/0013-owner-queues.md`).
+//! The name servers know only the broker groups that are up. So each group keeps the list of all
+//! queues in a topic attribute, and its master updates the list in *sync rounds*, in which it
+//! queries the other masters (`docs/adr/0013-owner-queues.md`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -16,8 +16,8 @@ use tokio::sync::{Notify, watch};
 use super::{Topic, TopicConfigManager};
 use crate::metadata::changes::MetadataChange;
 
-/// The attribute with the name of the broker group that has written [`ORDER_QUEUES`]. The default
-/// name is that of the host, so a store can come back under another one.
+/// The attribute that names the broker group that has written [`ORDER_QUEUES`]. A group's name
+/// defaults to the host name, so a store can be restarted under a different name.
 pub const ORDER_WRITER: &str = "order.writer";
 
 fn message_type(config: &TopicConfig) -> &str {
@@ -27,19 +27,20 @@ fn message_type(config: &TopicConfig) -> &str {
         .map_or("", |kind| kind)
 }
 
-/// Makes [`PLACEMENT_CLUSTER`] the default of a topic that cannot have had message groups from gRPC
-/// clients before this change. `checks_types` is `enableTopicMessageTypeCheck`.
+/// Makes [`PLACEMENT_CLUSTER`] the default for a topic that cannot have received message groups
+/// from gRPC clients before this change. `before` and `after` are the topic's old and new settings,
+/// and `checks_types` is `enableTopicMessageTypeCheck`.
 ///
-/// A new topic takes no list along: it may be a copy from another cluster, whose groups would never
-/// answer.
+/// The queue list of a new topic is discarded, because the topic may be a copy from another
+/// cluster, whose broker groups would never respond.
 pub fn set_default_placement(
     before: Option<&TopicConfig>,
     after: &mut TopicConfig,
     checks_types: bool,
 ) {
-    let takes_groups =
+    let accepts_message_groups =
         |config: &TopicConfig| !checks_types || matches!(message_type(config), "FIFO" | "MIXED");
-    if takes_groups(after) && !before.is_some_and(takes_groups) {
+    if accepts_message_groups(after) && !before.is_some_and(accepts_message_groups) {
         let placement = after.attributes.entry(ORDER_PLACEMENT.to_owned());
         placement.or_insert_with(|| PLACEMENT_CLUSTER.to_owned());
     }
@@ -49,7 +50,8 @@ pub fn set_default_placement(
     }
 }
 
-/// Undoes a change of the attributes that brokers write, which decide where messages go.
+/// Restores the attributes that only brokers may write from `before` into `after`. These attributes
+/// decide where messages go.
 pub fn keep_order_queues(before: &TopicConfig, after: &mut TopicConfig) {
     for key in [ORDER_QUEUES, ORDER_WRITER] {
         match before.attributes.get(key) {
@@ -59,39 +61,45 @@ pub fn keep_order_queues(before: &TopicConfig, after: &mut TopicConfig) {
     }
 }
 
-/// The part of a [`Topic`] whose keys are spread over all broker groups.
+/// The queue layout of a [`Topic`] whose keys are spread over all broker groups.
 pub struct OrderTopicQueueLayout {
-    /// `None` until the first round that has reached all registered masters.
+    /// The queue counts of all broker groups. `None` until a sync round has reached all registered
+    /// masters.
     pub queue_counts: Option<OrderTopicQueueCounts>,
-    /// The round that the first send has asked for. Tools create or change a topic on one group
-    /// after the other, so an earlier round may have seen only some of that.
+    /// The sync round that the first send has requested. Tools create or change a topic on one
+    /// broker group after another, so an earlier round may have seen only part of the change.
     pub first_sync_round: OnceLock<u64>,
 }
 
 impl OrderTopicQueueLayout {
-    pub(super) fn new(config: &TopicConfig, before: Option<&Topic>) -> Option<Box<Self>> {
-        let first_round = || {
-            let same = before.filter(|t| t.config.writable_queues() == config.writable_queues());
-            Some(same?.order_queue_layout.as_ref()?.first_sync_round.clone())
-        };
-        is_placed(config).then(|| {
-            Box::new(Self {
-                queue_counts: OrderTopicQueueCounts::of(config),
-                first_sync_round: first_round().unwrap_or_default(),
-            })
-        })
+    pub(super) fn new(config: &TopicConfig, previous: Option<&Topic>) -> Option<Box<Self>> {
+        if !is_placed(config) {
+            return None;
+        }
+
+        // If the writable queues have changed, the next send must request a new round.
+        let first_sync_round = previous
+            .filter(|topic| topic.config.writable_queues() == config.writable_queues())
+            .and_then(|topic| topic.order_queue_layout.as_ref())
+            .map(|layout| layout.first_sync_round.clone())
+            .unwrap_or_default();
+        Some(Box::new(Self {
+            queue_counts: OrderTopicQueueCounts::of(config),
+            first_sync_round,
+        }))
     }
 }
 
 impl Topic {
-    /// The name under which this store has written [`ORDER_QUEUES`], if it is not `own`.
-    pub fn former_order_writer(&self, own: &str) -> Option<&str> {
+    /// The name under which this store has written [`ORDER_QUEUES`], if that differs from the
+    /// current `broker_name`.
+    pub fn former_order_writer(&self, broker_name: &str) -> Option<&str> {
         let writer = self.config.attributes.get(ORDER_WRITER)?;
-        (writer != own).then_some(writer.as_str())
+        (writer != broker_name).then_some(writer.as_str())
     }
 }
 
-/// Starts and counts the rounds. They run one after the other, and are numbered from 1.
+/// Requests and counts the sync rounds. Rounds run one after another, and are numbered from 1.
 #[derive(Default)]
 pub struct OrderTopicLayoutPeerSyncTracker {
     round_requested: Notify,
@@ -101,25 +109,26 @@ pub struct OrderTopicLayoutPeerSyncTracker {
 }
 
 impl OrderTopicLayoutPeerSyncTracker {
-    /// Asks for a round that begins after this call, and returns its number.
+    /// Requests a round that begins after this call, and returns its number.
     pub fn request(&self) -> u64 {
         let number = self.last_started_round.load(Ordering::SeqCst) + 1;
         self.round_requested.notify_one();
         number
     }
 
-    /// Asks for a round that makes the other masters begin one, because this group has changed.
+    /// Requests a round that also makes the other masters start their own, because this broker
+    /// group has changed.
     pub fn announce(&self) {
         self.must_notify_other_masters.store(true, Ordering::SeqCst);
         self.request();
     }
 
-    /// Waits until a round is asked for.
+    /// Waits until a round is requested.
     pub async fn requested(&self) {
         self.round_requested.notified().await;
     }
 
-    /// Begins a round. Returns whether it has something to announce.
+    /// Begins a round. Returns whether the round must [notify the other masters](Self::announce).
     pub fn begin(&self) -> bool {
         self.last_started_round.fetch_add(1, Ordering::SeqCst);
         self.must_notify_other_masters.swap(false, Ordering::SeqCst)
@@ -131,7 +140,7 @@ impl OrderTopicLayoutPeerSyncTracker {
         self.last_finished_round.send_replace(current);
     }
 
-    /// Ends all waits, because no round will follow.
+    /// Wakes all current and future waiters, because no further round will run.
     pub fn close(&self) {
         self.last_finished_round.send_replace(u64::MAX);
     }
@@ -140,61 +149,71 @@ impl OrderTopicLayoutPeerSyncTracker {
     pub async fn wait(&self, round: u64) {
         if *self.last_finished_round.borrow() < round {
             let mut finished = self.last_finished_round.subscribe();
-            // The sender is a part of `self`.
+            // This cannot fail, because `self` owns the sender.
             let _ = finished.wait_for(|finished| *finished >= round).await;
         }
     }
 }
 
 impl TopicConfigManager {
-    /// Whether a topic has a [`OrderTopicQueueLayout`].
+    /// Whether any topic has an [`OrderTopicQueueLayout`].
     pub fn has_placed_topics(&self) -> bool {
         self.table()
             .iter()
             .any(|topic| topic.order_queue_layout.is_some())
     }
 
-    /// Tells the other masters about a change of this broker that may concern all its queues.
+    /// Notifies the other masters of a change in this broker that may affect all its queues.
     pub fn announce_placement(&self) {
         if self.has_placed_topics() {
             self.order_layout_sync_tracker.announce();
         }
     }
 
-    /// Stores the list that `next` returns for each topic with a [`OrderTopicQueueLayout`], if it returns
-    /// one. `own` is the name of this broker group. Returns whether a list has changed.
+    /// Calls `next` for each topic with an [`OrderTopicQueueLayout`], and stores the queue list
+    /// that it returns, if any. `broker_name` is the name of this broker group. Returns whether any
+    /// list has changed.
     pub fn update_order_queues(
         &self,
-        own: &str,
+        broker_name: &str,
         next: impl Fn(&Topic, &OrderTopicQueueLayout) -> Option<OrderTopicQueueCounts>,
     ) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
-        let before = self.table.load_full();
-        let changed = |topic: &Topic| {
-            let placement = topic.order_queue_layout.as_deref()?;
-            let is_renamed = topic.former_order_writer(own).is_some();
-            let is_new =
-                |queues: &OrderTopicQueueCounts| Some(queues) != placement.queue_counts.as_ref();
-            let queues = next(topic, placement).filter(|queues| is_renamed || is_new(queues))?;
+        let old_table = self.table.load_full();
+
+        let mut changed_topics = Vec::new();
+        for topic in old_table.iter() {
+            let Some(layout) = topic.order_queue_layout.as_deref() else {
+                continue;
+            };
+            let Some(queues) = next(topic, layout) else {
+                continue;
+            };
+            let is_renamed = topic.former_order_writer(broker_name).is_some();
+            if !is_renamed && layout.queue_counts.as_ref() == Some(&queues) {
+                continue;
+            }
+
             tracing::info!(topic = topic.name(), %queues, "the queues for ordered messages");
             let mut config = topic.config.clone();
             let attributes = &mut config.attributes;
             attributes.insert(ORDER_QUEUES.to_owned(), queues.to_string());
-            attributes.insert(ORDER_WRITER.to_owned(), own.to_owned());
-            Some(Topic::new(config, Some(topic)))
-        };
-        let changed: Vec<Topic> = before.iter().filter_map(|topic| changed(topic)).collect();
-        if changed.is_empty() {
+            attributes.insert(ORDER_WRITER.to_owned(), broker_name.to_owned());
+            changed_topics.push(Topic::new(config, Some(topic)));
+        }
+        if changed_topics.is_empty() {
             return Ok(false);
         }
-        let configs = changed.iter().map(|topic| topic.config.clone());
+
+        let configs = changed_topics.iter().map(|topic| topic.config.clone());
         self.changes_pending_state_log
             .push(MetadataChange::Topics(configs.collect()))?;
-        let mut topics = before.topics.clone();
-        for topic in changed {
+
+        let mut topics = old_table.topics.clone();
+        for topic in changed_topics {
             topics.put(Arc::new(topic));
         }
-        self.publish(&before, topics);
+        self.publish(&old_table, topics);
         Ok(true)
     }
 }

@@ -13,7 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Topic;
 
-/// A change copies this many pointers, and the topics of one shard.
+/// Number of shards in the table. A change copies one pointer for each shard, plus the topics of
+/// one shard.
 const SHARDS: usize = 128;
 
 /// A topic in a set that is searched by name. The name is stored only once, because there may be
@@ -41,11 +42,11 @@ impl PartialEq for NameKeyedTopic {
 
 impl Eq for NameKeyedTopic {}
 
-/// Topics by name. Every send and every pull looks for one, and the standard hash function would
-/// take most of the time.
+/// Topics by name. Every send and every pull looks up a topic, and the standard hash function would
+/// dominate that lookup, so a faster one is used.
 #[derive(Clone)]
 pub(super) struct TopicsByName {
-    /// Snapshots share those that have not changed.
+    /// Snapshots share the shards that have not changed between them.
     shards: [Arc<HashSet<NameKeyedTopic, RandomState>>; SHARDS],
     static_topic_count: usize,
     pub(super) order_topic_count: usize,
@@ -70,10 +71,10 @@ impl TopicsByName {
     pub(super) fn get(&self, topic: &str) -> Option<&Arc<Topic>> {
         self.shards[shard_of(topic)]
             .get(topic)
-            .map(|found| &found.0)
+            .map(|entry| &entry.0)
     }
 
-    /// Adds a topic. It replaces one with the same name.
+    /// Adds a topic, replacing any topic with the same name.
     pub(super) fn put(&mut self, topic: Arc<Topic>) {
         self.remove(topic.name());
         self.static_topic_count += usize::from(topic.config.mapping_detail.is_some());
@@ -89,11 +90,11 @@ impl TopicsByName {
     }
 
     pub(super) fn remove(&mut self, topic: &str) {
-        if let Some(NameKeyedTopic(gone)) =
+        if let Some(NameKeyedTopic(removed_topic)) =
             Arc::make_mut(&mut self.shards[shard_of(topic)]).take(topic)
         {
-            self.order_topic_count -= usize::from(gone.config.order);
-            self.static_topic_count -= usize::from(gone.config.mapping_detail.is_some());
+            self.order_topic_count -= usize::from(removed_topic.config.order);
+            self.static_topic_count -= usize::from(removed_topic.config.mapping_detail.is_some());
         }
     }
 
@@ -110,8 +111,8 @@ impl TopicsByName {
 pub struct TopicTable {
     pub(super) topics: TopicsByName,
     pub(super) version: DataVersion,
-    /// Created when the table is first read in pages, because each page begins where the last one
-    /// ended.
+    /// The topics sorted by name. Created when the table is first read in pages, because each page
+    /// begins where the previous one ended.
     sorted_topics: OnceLock<Box<[Arc<Topic>]>>,
 }
 
@@ -148,7 +149,8 @@ impl TopicTable {
         self.topics.shards.iter().map(|shard| shard.len()).sum()
     }
 
-    /// In practice this is never true, because system topics always exist.
+    /// Whether there are no topics. In practice this is never true, because system topics always
+    /// exist.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -164,8 +166,9 @@ impl TopicTable {
         &self.version
     }
 
-    /// Topics of this table in the format of the file and of request 21: a
-    /// `TopicConfigSerializeWrapper` without copies.
+    /// A serializable view of `topics`, in the format of the file and of the response to
+    /// GET_ALL_TOPIC_CONFIG (21). It is encoded like a `TopicConfigSerializeWrapper`, but copies
+    /// nothing.
     pub fn wrapper<'a>(&'a self, topics: &'a [Arc<Topic>]) -> impl Serialize + 'a {
         TopicConfigTableJsonView {
             data_version: &self.version,
@@ -174,8 +177,8 @@ impl TopicTable {
     }
 }
 
-/// `topics.json` as it is read at the start. It uses a list, whose memory is freed in one piece;
-/// the memory of a map would leave many small gaps between the topics.
+/// `topics.json` as it is read at startup. The topics are read into a list, whose memory is freed
+/// in one piece; a map would leave many small gaps between the topics on the heap.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct TopicsJsonFile {
@@ -184,8 +187,10 @@ pub(super) struct TopicsJsonFile {
     pub(super) topic_config_table: Vec<TopicConfig>,
 }
 
+/// Deserializes a map of topics by name into a list.
 fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<TopicConfig>, D::Error> {
     struct TopicConfigTableVisitor;
+
     impl<'de> Visitor<'de> for TopicConfigTableVisitor {
         type Value = Vec<TopicConfig>;
 
@@ -202,6 +207,7 @@ fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<TopicConfig>, 
             Ok(rows)
         }
     }
+
     deserializer.deserialize_map(TopicConfigTableVisitor)
 }
 

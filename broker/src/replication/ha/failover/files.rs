@@ -1,5 +1,5 @@
-//! The files of a member: upstream's `epochFileCheckpoint` and `brokerIdentity`, our own
-//! `memberState`, and the bytes that were cut off its log.
+//! The files of a member in controller mode: upstream's `epochFileCheckpoint` and `brokerIdentity`,
+//! our own `memberState`, and copies of the bytes that were truncated from its log.
 
 use std::convert::Infallible;
 use std::fs::{self, File};
@@ -13,14 +13,16 @@ use controller::member::{ReplicaFailoverStateMachine, ReplicaLocalPersistentStat
 use protocol::controller::ReplicaId;
 use store::{LastShutdown, MessageStore};
 
-/// Limit of the bytes of one cut that are kept.
+/// The maximum number of bytes that are kept of one truncation.
 const MAX_KEPT_BYTES: u64 = 64 << 20;
-/// Number of cuts whose bytes are kept.
+/// The number of truncations whose bytes are kept.
 const MAX_KEPT_CUTS: usize = 4;
+/// The size of the chunks in which truncated bytes are copied.
 const COPY_BYTES: u64 = 256 << 10;
+/// The size of a spare file is a multiple of this block size.
 const BLOCK_BYTES: usize = 4 << 10;
 
-/// The content of the files.
+/// The content of a member's [`ReplicaStateFiles`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PersistedReplicaIdEpochsAndState {
     pub(super) id: ReplicaId,
@@ -38,7 +40,7 @@ impl PersistedReplicaIdEpochsAndState {
     }
 }
 
-/// The paths of the files, and what they contain.
+/// The paths of a member's state files, and their last saved content.
 #[derive(Debug)]
 pub(crate) struct ReplicaStateFiles {
     identity_path: PathBuf,
@@ -68,11 +70,13 @@ impl ReplicaStateFiles {
         }
     }
 
-    /// Ends the member's trust after a power cut. This comes before all else that can fail at a
-    /// start, because the next one would not know of the power cut.
+    /// Marks the member as untrusted after a power cut, and removes the epochs of a replaced log.
+    /// Call it before anything else that can fail at startup, because the next start would not know
+    /// of the power cut.
     pub(crate) fn record_power_loss(&self, store: &MessageStore) -> io::Result<()> {
         if store.was_log_replaced() {
-            // The epochs of another log would truncate this one. Without epochs, checksums decide.
+            // The epochs of another log would cause a wrong truncation of this one. Without epochs,
+            // the logs are compared by checksums.
             remove(&self.epochs_backup())?;
             remove(&self.epochs_path)?;
         }
@@ -80,37 +84,39 @@ impl ReplicaStateFiles {
         if store.last_shutdown() != LastShutdown::PowerLost || !self.state_path.exists() {
             return Ok(());
         }
+
         let distrust = || {
             let mut state: ReplicaLocalPersistentState =
                 read(&self.state_path, |t| serde_json::from_str(t))?;
             state.is_trusted = false;
             write(&self.state_path, &serde_json::to_vec(&state)?)
         };
-        // A full disk still has room for a removal.
+        // If the write fails, remove the file, which works even on a full disk.
         distrust().or_else(|_| remove(&self.state_path))
     }
 
-    /// Reads the files.
+    /// Reads the files. Content that does not apply to the current log is reset, and saved again.
     pub(super) fn load(
         &mut self,
         store: &MessageStore,
     ) -> io::Result<PersistedReplicaIdEpochsAndState> {
-        let id = |text: &str| {
-            let id = text
-                .trim()
-                .strip_prefix(&self.cluster_and_broker_name_prefix);
-            id.and_then(|id| id.parse().ok()).ok_or_else(|| {
-                format!(
-                    "it does not name a member of {}",
-                    self.cluster_and_broker_name_prefix
-                )
-            })
+        let parse_id = |text: &str| {
+            text.trim()
+                .strip_prefix(&self.cluster_and_broker_name_prefix)
+                .and_then(|id| id.parse().ok())
+                .ok_or_else(|| {
+                    format!(
+                        "it does not name a member of {}",
+                        self.cluster_and_broker_name_prefix
+                    )
+                })
         };
         self.saved = PersistedReplicaIdEpochsAndState {
-            id: read(&self.identity_path, id)?,
+            id: read(&self.identity_path, parse_id)?,
             epochs: self.read_epochs()?,
             state: read(&self.state_path, |text| serde_json::from_str(text))?,
         };
+
         let mut content = self.saved.clone();
         if store.written_offset() == store.min_phy_offset() {
             // Somebody may have removed only the log.
@@ -122,20 +128,26 @@ impl ReplicaStateFiles {
             content.state.log_id = None;
         }
         content.state.is_trusted &= content.state.log_id.is_some();
+
         self.save(&content)?;
         Ok(content)
     }
 
-    /// Upstream overwrites this file in place, after it has made a backup.
+    /// Reads the epochs, from the backup if the file has none. Upstream overwrites the file in
+    /// place, after it has made that backup.
     fn read_epochs(&self) -> io::Result<MasterEpochHistory> {
-        let own = read(&self.epochs_path, MasterEpochHistory::decode);
-        if own.as_ref().is_ok_and(|epochs| epochs.highest() > 0) {
-            return own;
+        let main_file = read(&self.epochs_path, MasterEpochHistory::decode);
+        if main_file.as_ref().is_ok_and(|epochs| epochs.highest() > 0) {
+            return main_file;
         }
-        // A crash can leave half a backup, but one whose read fails may have all epochs.
+
+        // A crash can leave a partial backup, which is ignored. A read error is returned, because
+        // that backup may contain all epochs.
         let decode = |text: &str| Ok::<_, Infallible>(MasterEpochHistory::decode(text).ok());
         let backup = read(&self.epochs_backup(), decode)?;
-        backup.filter(|epochs| epochs.highest() > 0).map_or(own, Ok)
+        backup
+            .filter(|epochs| epochs.highest() > 0)
+            .map_or(main_file, Ok)
     }
 
     fn epochs_backup(&self) -> PathBuf {
@@ -167,7 +179,8 @@ impl ReplicaStateFiles {
         Ok(())
     }
 
-    /// For a broker with a fixed role, whose messages belong to no epoch.
+    /// Removes the epochs and the member state. This is for a broker with a fixed role, whose
+    /// messages belong to no epoch.
     pub(super) fn remove(&self) -> io::Result<()> {
         let paths = [&self.state_path, &self.epochs_backup(), &self.epochs_path];
         paths
@@ -188,7 +201,7 @@ fn with_path(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
     io::Error::other(format!("{}: {error}", path.display()))
 }
 
-/// A file that is missing or empty gives the default value.
+/// Reads and decodes a file. A file that is missing or empty gives the default value.
 fn read<T: Default, E: std::fmt::Display>(
     path: &Path,
     decode: impl FnOnce(&str) -> Result<T, E>,
@@ -202,11 +215,13 @@ fn read<T: Default, E: std::fmt::Display>(
     }
 }
 
-/// Keeps a spare file whose space the next write can use. A member with a full disk must still begin
-/// an epoch if it has the only complete log, so that the others can copy that.
+/// Replaces a file durably, using the space of a spare file if the disk is full. A member with a
+/// full disk must still begin an epoch if it has the only complete log, so that the others can copy
+/// that log.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     let spare = spare_path(path);
+
     let replace_with_spare = || {
         let mut file = File::options().write(true).open(&spare)?;
         file.write_all(bytes)?;
@@ -218,9 +233,11 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::create_dir_all(directory)
         .and_then(|()| store::replace_file(path, bytes))
         .or_else(|error| replace_with_spare().map_err(|_| with_path(path, &error)))?;
+
+    // Prepare the spare file for the next write.
     let size = (2 * bytes.len()).next_multiple_of(BLOCK_BYTES);
     if !fs::metadata(&spare).is_ok_and(|spare| spare.len() >= size as u64) {
-        // The next write tries again.
+        // If this fails, the next write tries again.
         let _ = fs::write(&spare, vec![b'\n'; size]);
     }
     Ok(())
@@ -230,8 +247,8 @@ fn spare_path(path: &Path) -> PathBuf {
     path.with_added_extension("spare")
 }
 
-/// Copies a part of the log that is about to be cut off to `truncated/EPOCH-POSITION`. An
-/// asynchronous master may have acknowledged messages in it.
+/// Copies a part of the log that is about to be truncated to `truncated/EPOCH-POSITION`, and
+/// returns that path. An asynchronous master may have acknowledged messages in this part.
 pub(super) fn keep_truncated(
     store: &MessageStore,
     root: &Path,
@@ -240,22 +257,25 @@ pub(super) fn keep_truncated(
 ) -> io::Result<PathBuf> {
     let directory = root.join("truncated");
     store::ensure_private_dir(&directory)?;
+
+    // Delete the oldest copies to make room for this one.
     let paths = fs::read_dir(&directory)?.map(|entry| entry.map(|entry| entry.path()));
-    let mut older = paths.collect::<io::Result<Vec<_>>>()?;
-    older.sort();
-    for path in older.iter().rev().skip(MAX_KEPT_CUTS - 1) {
+    let mut older_copies = paths.collect::<io::Result<Vec<_>>>()?;
+    older_copies.sort();
+    for path in older_copies.iter().rev().skip(MAX_KEPT_CUTS - 1) {
         fs::remove_file(path)?;
     }
+
     let path = directory.join(format!("{epoch:010}-{:020}", range.start));
     let mut file = File::create(&path)?;
     let mut bytes = Vec::new();
-    let mut at = range.start;
+    let mut position = range.start;
     let end = range.end.min(range.start + MAX_KEPT_BYTES);
-    while at < end {
+    while position < end {
         bytes.clear();
-        let max = (end - at).min(COPY_BYTES) as usize;
-        at += store
-            .read_range(at, max, &mut bytes)
+        let chunk_len = (end - position).min(COPY_BYTES) as usize;
+        position += store
+            .read_range(position, chunk_len, &mut bytes)
             .map_err(io::Error::other)? as u64;
         file.write_all(&bytes)?;
     }

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use admin::AdminClient;
+use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
 use broker_core::replication::election::ControllerHeartbeatError;
 use controller::HEARTBEAT_INTERVAL;
@@ -16,21 +17,23 @@ use tokio::time::{Instant, sleep, timeout};
 use super::ControllerModeFailoverService;
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 
-/// Shorter outages are not logged: the name servers elect their leader in less.
+/// Shorter outages of the controller are not logged: the name servers elect their leader in less
+/// time.
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
-/// A master that stops waits this long for name servers that elect their own leader.
+/// How long a master that stops waits for the name servers to elect their own leader.
 const CONTROLLER_ELECTION_LIMIT: Duration = Duration::from_secs(3);
 /// A member may not lead if it reaches the controller, but cannot register for this many election
 /// timeouts: no client would find it.
 const UNREGISTERED_TIMEOUTS: u32 = 3;
-/// Interval and time limit of the questions to other members.
+/// The interval in which the other members are asked while the controller does not respond.
 const PEER_INTERVAL: Duration = Duration::from_millis(250);
+/// The timeout of a request to another member.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// After two rounds in a row have missed the leader, heartbeats go through a follower for this many
 /// election timeouts.
 const FORWARDING_TIMEOUTS: u32 = 5;
 
-/// The way to the controller's leader.
+/// How heartbeats reach the controller's leader: directly, or through a follower.
 #[derive(Default)]
 struct ControllerLeaderRoute {
     /// The index of the last known leader in `controllerAddr`.
@@ -43,11 +46,12 @@ struct HeartbeatRelayRoute {
     address: String,
     /// The leader's id in `controllerDLegerPeers`.
     leader_id: String,
-    /// `None` if it forwards only the current heartbeat.
+    /// When direct heartbeats are tried again. `None` if the follower forwards only the current
+    /// heartbeat.
     expires_at: Option<Instant>,
 }
 
-/// Sends heartbeats until the broker stops: in intervals, and at once after an event.
+/// Sends heartbeats until the broker stops: periodically, and at once when one is requested.
 pub(super) async fn run(failover: &ControllerModeFailoverService) {
     let broker = &failover.broker;
     let store = &broker.store;
@@ -60,67 +64,84 @@ pub(super) async fn run(failover: &ControllerModeFailoverService) {
     let unregistered_limit =
         broker.node.settings.election_timeout.duration() * UNREGISTERED_TIMEOUTS;
     let mut unregistered_since = clock.monotonic();
+
     loop {
         if registration.registered_servers() > 0 || registration.last_error().is_none() {
             unregistered_since = clock.monotonic();
         }
         let may_lead = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
             && clock.monotonic() - unregistered_since < unregistered_limit
-            && broker.node.phase() as u8 <= BrokerLifecyclePhase::Running as u8;
-        let replicas = usize::try_from(broker.node.config().total_replicas).unwrap_or(1);
-        let log = store.min_phy_offset()..store.written_offset();
+            && !is_shutting_down(broker);
+
+        let replica_count = usize::try_from(broker.node.config().total_replicas).unwrap_or(1);
+        let log_range = store.min_phy_offset()..store.written_offset();
         let sent_at = clock.monotonic();
-        let report = failover.member().report(log, replicas, may_lead, sent_at);
+        let report = failover
+            .member()
+            .report(log_range, replica_count, may_lead, sent_at);
         failover.refresh();
+
         match send(failover, &mut route, &report).await {
             Ok(response) => {
                 answered_at = clock.monotonic();
-                if let Some(after) = log_throttle.record_success(Instant::now()) {
-                    tracing::info!("the controller answers again after {} s", after.as_secs());
+                if let Some(outage) = log_throttle.record_success(Instant::now()) {
+                    tracing::info!("the controller answers again after {} s", outage.as_secs());
                 }
-                let keeps_master = !may_lead && !response.has_candidate;
+
+                let lacks_successor = !may_lead && !response.has_candidate;
                 failover
                     .member()
                     .accept(&report, response, sent_at, answered_at);
                 failover.election().set_controller_contact(Ok(answered_at));
                 failover
                     .is_unfit_without_successor
-                    .store(keeps_master, Ordering::Release);
+                    .store(lacks_successor, Ordering::Release);
             }
             Err(reason) => {
+                // A failed registration counts against this member only while it reaches the
+                // controller.
                 unregistered_since = clock.monotonic();
                 if clock.monotonic() - answered_at > QUIET_OUTAGE
                     && log_throttle.record_failure(Instant::now(), &reason.to_string())
                 {
                     tracing::warn!(%reason, "no master can be elected without the controller");
                 }
+
                 failover.election().set_controller_contact(Err(reason));
-                let is_lost = clock.monotonic() - answered_at >= CONTROLLER_ELECTION_LIMIT;
+                let is_controller_lost =
+                    clock.monotonic() - answered_at >= CONTROLLER_ELECTION_LIMIT;
                 failover
                     .is_unfit_without_successor
-                    .store(!may_lead && is_lost, Ordering::Release);
+                    .store(!may_lead && is_controller_lost, Ordering::Release);
             }
         }
+
         failover.refresh();
         let _ = timeout(HEARTBEAT_INTERVAL, failover.heartbeat_requested.notified()).await;
     }
 }
 
-/// While the controller does not answer, asks the other members whether it has elected a master.
+fn is_shutting_down(broker: &BrokerState) -> bool {
+    broker.node.phase() as u8 > BrokerLifecyclePhase::Running as u8
+}
+
+/// While the controller does not respond, asks the other members whether the controller has elected
+/// a master.
 pub(super) async fn ask_peers(failover: &ControllerModeFailoverService) {
     let admin = AdminClient::new(failover.client.clone(), "").with_timeout(PEER_TIMEOUT);
     loop {
         sleep(PEER_INTERVAL).await;
-        if failover
+        let is_controller_reachable = failover
             .election()
             .controller_error(failover.now())
-            .is_none()
-        {
+            .is_none();
+        if is_controller_reachable {
             continue;
         }
-        let own = failover.member().id();
+
+        let own_id = failover.member().id();
         let members = failover.member().state().map(|state| state.members.clone());
-        for (_, peer) in members.iter().flatten().filter(|(id, _)| **id != own) {
+        for (_, peer) in members.iter().flatten().filter(|(id, _)| **id != own_id) {
             let status = admin.failover_status(&peer.for_brokers).await;
             if let Some(state) = status.ok().and_then(|status| status.state) {
                 failover.member().learn(state, failover.now());
@@ -130,24 +151,32 @@ pub(super) async fn ask_peers(failover: &ControllerModeFailoverService) {
     }
 }
 
-/// Tries each name server once, beginning with the last known leader. If they have a leader that
-/// does not answer, a follower forwards the heartbeat to it.
+/// Sends a heartbeat to the controller's leader. It tries each name server once, beginning with the
+/// last known leader. If a follower names a leader that does not respond, that follower forwards
+/// the heartbeat.
 async fn send(
     failover: &ControllerModeFailoverService,
     route: &mut ControllerLeaderRoute,
     report: &ReplicaHeartbeat,
 ) -> Result<ReplicaHeartbeatResponse, ControllerHeartbeatError> {
-    let addresses = &failover.controller_addresses;
-    let request = RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT);
-    let request = request.json_body(report);
-    let mut reason = ControllerHeartbeatError::NoLeader;
-    let is_expired =
-        |known: &mut HeartbeatRelayRoute| known.expires_at.is_none_or(|at| at <= Instant::now());
+    let request =
+        RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT).json_body(report);
+
+    // Keep using a forwarder until it expires.
+    let is_expired = |relay: &mut HeartbeatRelayRoute| {
+        relay
+            .expires_at
+            .is_none_or(|expires_at| expires_at <= Instant::now())
+    };
     let was_forwarded = route.forwarder.take_if(is_expired).is_some();
     if let Some(result) = forward(failover, route, &request).await {
         return result;
     }
+
+    // Look for the leader, and remember a follower that could forward the heartbeat.
+    let addresses = &failover.controller_addresses;
     let period = failover.broker.node.settings.election_timeout.duration() * FORWARDING_TIMEOUTS;
+    let mut reason = ControllerHeartbeatError::NoLeader;
     let mut forwarder = None;
     for _ in addresses {
         let address = &addresses[route.leader_address_index];
@@ -158,8 +187,10 @@ async fn send(
                     forwarder = Some(HeartbeatRelayRoute {
                         address: address.clone(),
                         leader_id,
-                        // One round also misses a leader that is elected during it. Only on a direct
-                        // connection does the leader see at once when this process ends.
+                        // A single round can also miss a leader that is elected during it, so the
+                        // forwarder is kept only after the second miss. Direct connections are
+                        // preferred, because only then does the leader notice at once when this
+                        // process ends.
                         expires_at: was_forwarded.then(|| Instant::now() + period),
                     });
                 }
@@ -175,13 +206,15 @@ async fn send(
         }
         route.leader_address_index = (route.leader_address_index + 1) % addresses.len();
     }
+
     route.forwarder = forwarder;
     forward(failover, route, &request)
         .await
         .unwrap_or(Err(reason))
 }
 
-/// `None` without a response of the leader. The forwarder is then forgotten.
+/// Sends a heartbeat through the route's forwarder. Returns `None`, and forgets the forwarder, if
+/// there is none or the leader does not respond through it.
 async fn forward(
     failover: &ControllerModeFailoverService,
     route: &mut ControllerLeaderRoute,
@@ -203,7 +236,8 @@ async fn invoke(
     address: &str,
     request: RemotingCommand,
 ) -> Result<RemotingCommand, InvokeError> {
-    // A response may wait for a commit. The rest of the time is for another name server.
+    // A response may wait for a commit. The other half of the election timeout is left for trying
+    // another name server.
     let limit = failover.broker.node.settings.election_timeout.duration() / 2;
     let client = &failover.client;
     client.invoke_or_disconnect(address, request, limit).await

@@ -1,8 +1,9 @@
 //! Controller mode: name servers elect the master of this group (`docs/adr/0010-failover.md`).
 //!
-//! [`controller::member`] decides. This module sends its heartbeats, saves its files, and makes its
-//! decisions known to the store, to the responses that wait, and as the broker's role. The tasks in
-//! [`super::elected`] lead and follow. All of it runs on the replication thread.
+//! [`controller::member`] makes the decisions. This module sends its heartbeats, saves its files,
+//! and applies its decisions to the store, to the responses that wait for replication, and to the
+//! broker's role. The tasks in [`super::elected`] lead and follow. All of this runs on the
+//! replication thread.
 
 mod files;
 mod heartbeat;
@@ -33,19 +34,20 @@ use tokio::time::{Instant, sleep};
 use self::files::PersistedReplicaIdEpochsAndState;
 pub(crate) use self::files::ReplicaStateFiles;
 
-/// The running part of a member.
+/// Runs the heartbeats and the persistence of one member of a group in controller mode.
 pub(crate) struct ControllerModeFailoverService {
     broker: Arc<BrokerState>,
     replica_state: Arc<FailoverAndHeartbeatState>,
     controller_addresses: Vec<String>,
     client: RemotingClient,
-    /// Locked on threads that may block.
+    /// The member's state files. The lock is held during I/O, so only threads that may block wait
+    /// for it.
     files: Arc<Mutex<ReplicaStateFiles>>,
     /// The last published [`ReplicaFailoverStateMachine::assignment`].
     pub(super) assignment: watch::Sender<AssignedReplicaRole>,
-    /// Notified after heartbeats and reports of slaves.
+    /// Notified after each [`Self::refresh`], which follows heartbeats and slave reports.
     pub(super) heartbeat_or_report_handled: Notify,
-    /// This member may not lead, and the controller has named nobody to take over.
+    /// Set while this member is unfit to lead and the controller has not named a successor.
     is_unfit_without_successor: AtomicBool,
     heartbeat_requested: Notify,
 }
@@ -60,14 +62,16 @@ impl ControllerModeFailoverService {
         if !config.enable_controller_mode {
             return files.remove().map(|()| None);
         }
-        let content = files.load(&broker.store)?;
+
+        let saved_state = files.load(&broker.store)?;
         broker.store.require_gate();
+
         let identity = ReplicaHeartbeat {
             cluster: config.broker_cluster_name.clone(),
             broker_name: config.broker_name.clone(),
-            id: match content.id {
+            id: match saved_state.id {
                 0 => u64::try_from(config.broker_id).unwrap_or(0),
-                saved => saved,
+                saved_id => saved_id,
             },
             session: new_session(),
             election_timeout: node.settings.election_timeout,
@@ -79,13 +83,15 @@ impl ControllerModeFailoverService {
             },
             ..ReplicaHeartbeat::default()
         };
-        let member = ReplicaFailoverStateMachine::new(identity, content.state, content.epochs);
-        let shared = broker
+
+        let member =
+            ReplicaFailoverStateMachine::new(identity, saved_state.state, saved_state.epochs);
+        let replica_state = broker
             .controller_mode_state
             .get_or_init(|| Arc::new(FailoverAndHeartbeatState::new(member)));
         Ok(Some(Self {
             broker: Arc::clone(broker),
-            replica_state: Arc::clone(shared),
+            replica_state: Arc::clone(replica_state),
             controller_addresses: node.settings.controller_addresses(),
             client: node.client(),
             files: Arc::new(Mutex::new(files)),
@@ -108,7 +114,7 @@ impl ControllerModeFailoverService {
         self.broker.node.clock.monotonic()
     }
 
-    /// Sends heartbeats, and saves what nobody waits for, until the broker stops.
+    /// Sends heartbeats and periodically saves the member's state, until the broker stops.
     pub(super) async fn run(&self) {
         let save = async {
             let mut log_throttle = LogThrottle::default();
@@ -129,8 +135,8 @@ impl ControllerModeFailoverService {
         self.heartbeat_requested.notify_one();
     }
 
-    /// Ends the leadership of this epoch, unless a member that could be elected lacks a part of
-    /// what is written. Returns whether it has ended.
+    /// Ends the leadership of this epoch, unless an electable member lacks part of the written log.
+    /// Returns whether the leadership has ended.
     pub(super) fn resign(&self, epoch: u64) -> bool {
         // Without the lease, nothing that is written after this check is acknowledged.
         self.broker.replicas.set_marks(0, None, true);
@@ -144,16 +150,18 @@ impl ControllerModeFailoverService {
         has_resigned
     }
 
-    /// On a slave: takes the confirm mark of the master of this epoch.
+    /// On a slave: applies the confirm offset that the master of this epoch has sent.
     pub(super) fn master_confirmed(&self, epoch: u64, confirm: u64) {
         let store = &self.broker.store;
         let role = &self.broker.node.role;
         store.advance_confirm(confirm);
+
         let mut member = self.member();
         member.master_confirmed(epoch, confirm, store.written_offset());
-        // A broker that starts shows all of its log, so it serves only when that is confirmed.
-        let is_known = role.role() == ReplicaRole::Slave && role.current().term == epoch;
-        if !is_known && store.confirm_offset() <= confirm {
+
+        // A starting broker exposes its whole log, so it serves only once all of it is confirmed.
+        let is_following = role.role() == ReplicaRole::Slave && role.current().term == epoch;
+        if !is_following && store.confirm_offset() <= confirm {
             let id = i64::try_from(member.id()).unwrap_or(i64::MAX);
             Leadership::of(&self.broker).follow(id, epoch, None);
         }
@@ -167,9 +175,10 @@ impl ControllerModeFailoverService {
         if self.files.try_lock().is_some_and(is_saved) {
             return Ok(());
         }
+
         let files = Arc::clone(&self.files);
-        let shared = Arc::clone(&self.replica_state);
-        spawn_blocking(move || Self::save_blocking(&files, &shared)).await?
+        let replica_state = Arc::clone(&self.replica_state);
+        spawn_blocking(move || Self::save_blocking(&files, &replica_state)).await?
     }
 
     /// Whether this member would still report the same log id after a restart.
@@ -181,15 +190,15 @@ impl ControllerModeFailoverService {
 
     fn save_blocking(
         files: &Mutex<ReplicaStateFiles>,
-        shared: &FailoverAndHeartbeatState,
+        replica_state: &FailoverAndHeartbeatState,
     ) -> io::Result<()> {
         let mut files = files.lock();
-        let content = PersistedReplicaIdEpochsAndState::of(&shared.replica());
+        let content = PersistedReplicaIdEpochsAndState::of(&replica_state.replica());
         files.save(&content)
     }
 
-    /// Must come before a cut that may remove confirmed messages, so that this member is not
-    /// elected until it has them again.
+    /// Marks this member as untrusted and saves that. Call it before a truncation that may remove
+    /// confirmed messages, so that this member is not elected until it has copied them again.
     pub(super) async fn distrust(&self) -> io::Result<()> {
         self.member().distrust();
         self.broker.metadata_sync.set_filling(true);
@@ -197,9 +206,10 @@ impl ControllerModeFailoverService {
         self.save().await
     }
 
-    /// When replication has ended for good. The master goes on without this slave, and the
-    /// controller may miss that, or forget it with its volumes. So the slave must catch up again
-    /// before it is elected. Blocks.
+    /// Marks a slave as untrusted when replication has stopped permanently. Blocks.
+    ///
+    /// The master continues without this slave, and the controller may miss that, or forget it if
+    /// it loses its volumes. So the slave must catch up again before it can be elected.
     pub(super) fn distrust_if_slave(&self) {
         if self.member().last_report().activity != ReplicaActivityInEpoch::Following {
             return;
@@ -210,24 +220,26 @@ impl ControllerModeFailoverService {
         }
     }
 
-    /// Keeps a copy of a part of the log that is about to be cut off, if the disk has room.
+    /// Keeps a copy of a part of the log that is about to be truncated, if the disk has room.
     pub(super) async fn keep_truncated(&self, range: Range<u64>) {
         let epoch = self.member().last_report().seen_epoch;
         let broker = Arc::clone(&self.broker);
         let at = range.start;
         let bytes = range.end - range.start;
-        let kept = spawn_blocking(move || {
+
+        let copy_task = spawn_blocking(move || {
             let root = &broker.node.settings.store_root;
             retry_on_shortage(|| files::keep_truncated(&broker.store, root, epoch, range.clone()))
         });
+
         let message = "cutting off the end of the log, which the new master does not have";
-        match kept.await.unwrap_or_else(|error| Err(error.into())) {
+        match copy_task.await.unwrap_or_else(|error| Err(error.into())) {
             Ok(copy) => tracing::info!(at, bytes, copy = %copy.display(), "{message}"),
             Err(error) => tracing::warn!(at, bytes, %error, "{message}, without a copy"),
         }
     }
 
-    /// Lets the member decide, and publishes the result.
+    /// Re-evaluates the member's assignment and its slaves, and publishes the result.
     pub(super) fn refresh(&self) {
         let store = &self.broker.store;
         let now = self.now();
@@ -235,39 +247,46 @@ impl ControllerModeFailoverService {
             let member = self.member();
             (member.assignment(), member.last_report().activity)
         };
+
         let review = |slaves: &mut SyncStateSetTracker| slaves.review(now, || store.hold_confirm());
         let reviewed = match assignment {
             AssignedReplicaRole::Lead(epoch) => self.with_slaves(epoch, review),
             _ => None,
         };
         match reviewed {
-            Some((true, _)) => self.report_now(),
-            Some((false, _)) => {}
+            Some((needs_report, _)) => {
+                if needs_report {
+                    self.report_now();
+                }
+            }
             None => self.broker.replicas.set_marks(0, None, true),
         }
+
         // Without an address, requests for the master are held instead of being forwarded.
-        let is_lost = matches!(
+        let is_master_lost = matches!(
             activity,
             ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
         );
         let master = match &assignment {
-            AssignedReplicaRole::Follow(_, master) if !is_lost => MasterAddress {
+            AssignedReplicaRole::Follow(_, master) if !is_master_lost => MasterAddress {
                 address: Some(master.for_brokers.clone()),
                 ha_address: Some(master.replication.clone()),
             },
             _ => MasterAddress::default(),
         };
-        Leadership::of(&self.broker).update_master(|known| *known = master);
-        self.assignment.send_if_modified(|known| {
-            let is_new = *known != assignment;
-            *known = assignment;
+        Leadership::of(&self.broker).update_master(|current| *current = master);
+
+        self.assignment.send_if_modified(|current| {
+            let is_new = *current != assignment;
+            *current = assignment;
             is_new
         });
         self.heartbeat_or_report_handled.notify_waiters();
     }
 
-    /// Changes what the master of this epoch knows of its slaves, then shows messages and sends
-    /// responses as far as that allows. `None` if the epoch is over.
+    /// Applies `change` to the slave tracker of this epoch's master. Then makes messages visible
+    /// and releases responses as far as the new state allows. Returns `None` if the epoch has
+    /// ended.
     pub(super) fn with_slaves<T>(
         &self,
         epoch: u64,
@@ -281,6 +300,7 @@ impl ControllerModeFailoverService {
             ..
         } = &*self.broker;
         let config = node.config();
+
         let (result, marks) = {
             let mut member = self.member();
             let slaves = member.tracker(epoch)?;
@@ -289,19 +309,26 @@ impl ControllerModeFailoverService {
             marks.has_enough_in_sync_replicas &= !member.is_isolated(self.now());
             (result, marks)
         };
+
         let is_leased = marks.has_enough_in_sync_replicas && !is_synchronous(&config);
-        let lease = marks.master_lease_until.filter(|_| is_leased);
+        let lease = if is_leased {
+            marks.master_lease_until
+        } else {
+            None
+        };
         replicas.set_marks(
             marks.min_replicas_acked_offset,
             lease,
             marks.has_enough_in_sync_replicas,
         );
+
         store.advance_confirm(marks.confirm_offset);
         acks.release_replicated(&store.watermarks(), replicas.replicated_position());
         Some((result, marks))
     }
 
-    /// What the master of this epoch tells its slaves; `None` if the epoch is over.
+    /// The confirm offset that the master of this epoch sends to its slaves; `None` if the epoch
+    /// has ended.
     pub(super) fn confirm_mark(&self, epoch: u64) -> Option<u64> {
         let confirm = self.member().tracker(epoch)?.marks(1).confirm_offset;
         Some(confirm.min(self.broker.store.written_offset()))
@@ -316,12 +343,14 @@ impl ControllerModeFailoverService {
         !is_synchronous(&config) && epoch.is_some_and(|epoch| !member.is_replicated(epoch, end))
     }
 
-    /// On a master that stops: whether the controller may still name a successor. A slave that is
-    /// about to join the in-sync set will be one.
+    /// On a stopping master: whether the controller may still name a successor. A slave that is
+    /// about to join the in-sync set counts as a candidate.
     pub(super) fn expects_successor(&self) -> bool {
         let is_joining = |slave: &Arc<_>| !super::is_in_sync(&self.broker, slave);
         let has_controller = self.replica_state.controller_error(self.now()).is_none();
-        has_controller && self.broker.replicas.slaves().iter().any(is_joining)
+        let has_joining_slave = || self.broker.replicas.slaves().iter().any(is_joining);
+
+        (has_controller && has_joining_slave())
             || !self.is_unfit_without_successor.load(Ordering::Acquire)
     }
 }
