@@ -9,17 +9,17 @@ use operator_core::validate::{OperatorDefaults, USER_ID};
 /// `operator run`
 #[derive(Args, Clone, Debug)]
 pub struct OperatorRunArgs {
-    /// Images of brokers and name servers: `REPOSITORY/mqbroker:TAG`
+    /// Repository of the broker and name server images, as in `REPOSITORY/mqbroker:TAG`
     #[arg(
         long,
         env = "ROCKETCLUSTER_IMAGE_REPOSITORY",
         default_value = "rocketcluster"
     )]
     pub image_repository: String,
-    /// Tag of those images
+    /// Tag of the broker and name server images
     #[arg(long, env = "ROCKETCLUSTER_IMAGE_TAG", default_value = env!("CARGO_PKG_VERSION"))]
     pub image_tag: String,
-    /// When nodes pull these images
+    /// Pull policy of the broker and name server images
     #[arg(
         long,
         env = "ROCKETCLUSTER_IMAGE_PULL_POLICY",
@@ -27,7 +27,7 @@ pub struct OperatorRunArgs {
         default_value = "IfNotPresent"
     )]
     pub image_pull_policy: PullPolicyArg,
-    /// Secrets for private registries, separated by commas, for clusters that name none
+    /// Comma-separated image pull Secrets, used for clusters that specify none
     #[arg(
         long,
         env = "ROCKETCLUSTER_IMAGE_PULL_SECRETS",
@@ -35,10 +35,11 @@ pub struct OperatorRunArgs {
         hide_default_value = true
     )]
     pub image_pull_secrets: String,
-    /// User and group of the brokers and name servers; 0: the platform chooses, as OpenShift does
+    /// User and group ID of the brokers and name servers; 0 lets the platform choose, as OpenShift
+    /// does
     #[arg(long, env = "ROCKETCLUSTER_USER_ID", default_value_t = USER_ID, value_parser = clap::value_parser!(i64).range(0..))]
     pub user_id: i64,
-    /// Namespaces to watch, separated by commas; empty: all
+    /// Comma-separated namespaces to watch; if empty, all namespaces are watched
     #[arg(
         long,
         env = "ROCKETCLUSTER_WATCH_NAMESPACES",
@@ -46,7 +47,7 @@ pub struct OperatorRunArgs {
         hide_default_value = true
     )]
     pub watch_namespaces: String,
-    /// Name of the Lease that decides which replica leads
+    /// Name of the Lease that is used for leader election
     #[arg(
         long,
         env = "ROCKETCLUSTER_LEASE_NAME",
@@ -67,14 +68,14 @@ pub struct OperatorRunArgs {
         default_value = "text"
     )]
     pub log_format: LogFormat,
-    /// Address of /livez, /readyz, /startupz and /metrics
+    /// Address on which /livez, /readyz, /startupz and /metrics are served
     #[arg(
         long,
         env = "ROCKETCLUSTER_HTTP_ADDRESS",
         default_value = "0.0.0.0:8080"
     )]
     pub http_address: SocketAddr,
-    /// How many RocketClusters use the API server at the same time
+    /// Maximum number of RocketClusters whose reconciles use the API server at the same time
     #[arg(long, env = "ROCKETCLUSTER_CONCURRENCY", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub concurrency: u16,
 }
@@ -86,7 +87,7 @@ pub enum LogFormat {
     Text,
 }
 
-/// The value for a pod spec.
+/// An `imagePullPolicy`, spelled as in a pod spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum PullPolicyArg {
     #[value(name = "Always")]
@@ -98,7 +99,7 @@ pub enum PullPolicyArg {
 }
 
 impl OperatorRunArgs {
-    /// The settings of a RocketCluster that names no image.
+    /// The defaults for settings that a RocketCluster does not specify, such as its images.
     pub fn defaults(&self) -> OperatorDefaults {
         OperatorDefaults {
             repository: self.image_repository.clone(),
@@ -114,7 +115,7 @@ impl OperatorRunArgs {
         }
     }
 
-    /// Namespaces to watch; empty: all.
+    /// The namespaces to watch. An empty list means all of them.
     pub fn namespaces(&self) -> Vec<String> {
         let mut names = list(&self.watch_namespaces);
         names.sort();
@@ -123,6 +124,7 @@ impl OperatorRunArgs {
     }
 }
 
+/// Splits a comma-separated list, ignoring whitespace and empty items.
 fn list(text: &str) -> Vec<String> {
     text.split(',')
         .map(str::trim)

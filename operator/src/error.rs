@@ -18,7 +18,7 @@ pub enum Error {
         "{kind} {name} exists already and does not belong to this RocketCluster: remove it, or give the RocketCluster another name"
     )]
     Foreign { kind: String, name: String },
-    /// A Secret has not what the cluster needs.
+    /// A Secret does not contain what the cluster needs.
     #[error("the Secret {name} cannot be used: {problem}")]
     Secret { name: String, problem: String },
 }
@@ -34,8 +34,8 @@ impl Error {
         }
     }
 
-    /// Whether only a person can help. Other refusals of the API server may end by themselves, for
-    /// example when a quota has room again.
+    /// Whether only a person can resolve the error. Other rejections by the API server may end by
+    /// themselves, for example when a quota has room again.
     pub(crate) fn needs_user(&self) -> bool {
         match self {
             Self::Foreign { .. } | Self::Secret { .. } => true,
@@ -46,7 +46,7 @@ impl Error {
         }
     }
 
-    /// Whether the next attempt fails as well, until the user does something.
+    /// Whether the next attempt will fail as well, unless the user does something.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::Foreign { .. } | Self::Secret { .. } => true,
@@ -68,7 +68,7 @@ impl<T> KubeResultExt<T> for Result<T, kube::Error> {
             action: action(),
             reason: match &source {
                 kube::Error::Api(status) if is_forbidden_secret(status) => format!(
-                    "{}: spec.security and RocketUser need this permission, which the operator's chart gives with clusters.security=true, and deploy/secrets-rbac.yaml without Helm",
+                    "{}: spec.security and RocketUser need this permission, which you can grant with clusters.security=true in the operator's chart, or with deploy/secrets-rbac.yaml if you do not use Helm",
                     status.message
                 ),
                 kube::Error::Api(status) => status.message.clone(),
@@ -79,7 +79,8 @@ impl<T> KubeResultExt<T> for Result<T, kube::Error> {
     }
 }
 
-/// Whether the operator may not use Secrets, as it was installed.
+/// Whether the API server has rejected a request because the operator was installed without access
+/// to Secrets.
 fn is_forbidden_secret(status: &kube::core::Status) -> bool {
     status.code == 403 && status.message.contains("resource \"secrets\"")
 }

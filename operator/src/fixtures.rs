@@ -1,6 +1,6 @@
-//! A simulated Kubernetes: objects in a map, server-side apply, and preconditions.
-//! [`FakeKube::tick`] does the next step of all other programs: the StatefulSet controller, the
-//! kubelet, and the servers in the pods. Time passes only with `tick`.
+//! A simulated Kubernetes API server, which keeps objects in a map and supports server-side apply
+//! and preconditions. [`FakeKube::tick`] runs one step of all other programs: the StatefulSet
+//! controller, the kubelet, and the servers in the pods. Time passes only with `tick`.
 
 mod addresses;
 pub(crate) mod bad_changes;
@@ -41,7 +41,7 @@ use self::chaos::CallFault;
 use crate::controller::context::ReconcileContext;
 use crate::metrics::OperatorMetrics;
 
-/// Plural, namespace, name.
+/// The plural of an object's kind, its namespace, and its name.
 type FakeObjectKey = (String, String, String);
 
 #[derive(Clone, Default)]
@@ -50,14 +50,15 @@ pub(crate) struct FakeKubeState {
     /// The fields that each field manager applied last.
     applied: BTreeMap<FakeObjectKey, Value>,
     last_number: u64,
-    /// Calls that change something, such as `PATCH services/demo-namesrv`, without events.
+    /// A log of the write calls, such as `PATCH services/demo-namesrv`. It does not include Events.
     pub(crate) writes: Vec<String>,
-    /// Events as `reason: note`.
+    /// The recorded Events, each as `reason: note`.
     pub(crate) events: Vec<String>,
-    /// Events that are warnings.
+    /// The recorded Events of type `Warning`.
     pub(crate) warnings: Vec<String>,
     calls: usize,
-    /// The write with this number fails, before or after it takes effect.
+    /// The number of the write call that fails, and whether it fails before or after it takes
+    /// effect.
     pub(crate) crash: Option<(usize, CrashPoint)>,
     pub(crate) crashed: bool,
     /// Brokers that the name servers do not list.
@@ -66,15 +67,15 @@ pub(crate) struct FakeKubeState {
     /// been ready.
     pub(crate) worst: usize,
     all_were_there: bool,
-    /// Number of pods that were ready at the last tick, if all were.
+    /// The number of pods at the last tick if all of them were ready, and otherwise 0.
     there_now: usize,
-    /// Ticks that a pod with a log needs until it has caught up.
+    /// The number of ticks that each lagging pod still needs to catch up with its master's log.
     behind: BTreeMap<String, u32>,
     /// Additional lag that a slave reports, in bytes.
     pub(crate) lag: BTreeMap<String, i64>,
     /// Bytes that producers have added to every log.
     pub(crate) appended: i64,
-    /// Pods that have been ready and are still wanted.
+    /// Pods that have been ready at least once and have not been scaled away.
     known: BTreeSet<String>,
     /// The highest number of pods of one broker group that were restarting at the same time.
     pub(crate) worst_of_group: usize,
@@ -82,62 +83,62 @@ pub(crate) struct FakeKubeState {
     pub(crate) elected: BTreeMap<String, FakeRaftGroup>,
     /// Groups with failover, by StatefulSet.
     pub(crate) failover: BTreeMap<String, failover::FakeFailoverGroup>,
-    /// The name servers run, but they have no majority.
+    /// Whether the controller is unavailable: the name servers run, but have no quorum.
     pub(crate) controller_is_down: bool,
     /// Groups whose brokers restart together, because failover is turned on or off.
     changes_mode: BTreeSet<String>,
-    /// Forbidden things that happened.
+    /// Descriptions of the invariant violations that have occurred.
     pub(crate) violations: Vec<String>,
-    /// The current values of keys in running brokers, by pod.
+    /// The current config values of the running brokers, by pod.
     pub(crate) values: BTreeMap<String, BTreeMap<String, String>>,
-    /// The addresses for clients outside that each name server has, by pod.
+    /// The broker addresses for external clients that each name server knows, by pod.
     pub(crate) announced: BTreeMap<String, BTreeMap<String, String>>,
-    /// The storage class does not let volumes grow.
+    /// Whether the storage class forbids volume expansion.
     pub(crate) no_growth: bool,
-    /// The response of brokers that refuse a change of their keys.
+    /// If set, brokers reject every config change with this response.
     pub(crate) refuses: Option<String>,
     /// Brokers and name servers that are ready but do not answer.
     pub(crate) silent: BTreeSet<String>,
-    /// Why Kubernetes refuses every eviction.
+    /// If set, Kubernetes rejects every eviction with this message.
     pub(crate) evicts_none: Option<String>,
-    /// Calls that only read.
+    /// The number of read-only calls so far.
     pub(crate) reads: usize,
-    /// Clusters whose servers do not answer before the time limit.
+    /// Clusters whose servers let every request time out.
     pub(crate) unreachable: BTreeSet<String>,
-    /// All versions of the RocketClusters. A watch may be late.
+    /// Every past version of each RocketCluster, so that a watch can return a stale one.
     versions: BTreeMap<FakeObjectKey, Vec<Value>>,
     pub(crate) chaos: Option<chaos::ChaosState>,
     /// Topics, consumer groups and unread messages of broker groups.
     pub(crate) stores: groups::FakeBrokerStores,
     /// Masters of Apache RocketMQ, by broker name.
     pub(crate) sources: BTreeMap<String, migration::FakeSourceBroker>,
-    /// Where the logs begin that have lost their oldest files, by pod.
+    /// The start offset of each log whose oldest files have been deleted, by pod.
     pub(crate) log_starts: BTreeMap<String, i64>,
-    /// The used part of the volume, by pod.
+    /// The fraction of the volume that is in use, by pod.
     pub(crate) disk_ratios: BTreeMap<String, f64>,
     /// Kinds that the operator may not read.
     pub(crate) forbidden: BTreeSet<&'static str>,
     /// Kinds whose changes the API server refuses as invalid.
     pub(crate) invalid: BTreeSet<&'static str>,
-    /// The response of a webhook that refuses every Ingress.
+    /// If set, an admission webhook rejects every Ingress with this message.
     pub(crate) refuses_ingresses: Option<String>,
     /// The address that each broker has looked up at its start, by the uid of its pod.
     advertised: BTreeMap<String, String>,
-    /// Brokers are ready only while a name server runs, as real ones are.
+    /// Whether brokers are ready only while a name server runs, as real brokers are.
     pub(crate) needs_name_server: bool,
-    /// Node ports of other programs.
+    /// Node ports that other applications have already allocated.
     pub(crate) taken_ports: BTreeSet<i64>,
-    /// Why a StatefulSet can create no pods, by its name.
+    /// The reason why a StatefulSet cannot create pods, by the name of the StatefulSet.
     pub(crate) no_pods: BTreeMap<String, String>,
     /// The limit of a ResourceQuota on pods.
     pub(crate) max_pods: Option<usize>,
-    /// A claim gets its volume only when its pod exists, as with `WaitForFirstConsumer`.
+    /// Whether a claim is bound only once its pod exists, as with `WaitForFirstConsumer`.
     pub(crate) waits_for_first_consumer: bool,
-    /// Volumes that outlive their claims and wait for the next ones, by the name of the claim.
+    /// Retained volumes that are reserved for the next claim with the same name, by claim name.
     reserved_volumes: BTreeMap<String, String>,
 }
 
-/// The common state of a dledger group.
+/// The state that the members of a dledger group share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FakeRaftGroup {
     /// Whether each member is a voter, by id.
@@ -147,9 +148,9 @@ pub(crate) struct FakeRaftGroup {
     whole: bool,
 }
 
-/// The end of the log of every master.
+/// The end offset of every master's log.
 const LOG_END: i64 = 1 << 40;
-/// Ticks that a slave or follower needs after its start until it has caught up.
+/// The number of ticks that a slave or follower needs to catch up after it starts.
 const CATCH_UP_TICKS: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,7 +163,8 @@ pub(crate) enum CrashPoint {
 pub(crate) struct FakeKube(Arc<Mutex<FakeKubeState>>);
 
 const NAMESPACE: &str = "shop";
-/// Kinds whose objects have a number that grows with each change of their spec.
+/// The kinds whose objects have a `metadata.generation`, which increases whenever their spec
+/// changes.
 const WITH_GENERATION: [&str; 6] = [
     "rocketclusters",
     "statefulsets",
@@ -177,12 +179,13 @@ impl FakeKube {
         self.0.lock().unwrap()
     }
 
-    /// The state of a new operator process.
+    /// Returns the context of a newly started operator process.
     pub(crate) fn context(&self) -> Arc<ReconcileContext> {
         self.context_of(OperatorDefaults::default())
     }
 
-    /// The same for an operator that was installed with other defaults, for example a new version.
+    /// Returns the context of a newly started operator with the given defaults, for example those
+    /// of a new version.
     pub(crate) fn context_of(&self, defaults: OperatorDefaults) -> Arc<ReconcileContext> {
         let fake = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
@@ -249,7 +252,7 @@ impl FakeKube {
             .collect()
     }
 
-    /// All objects without counters and versions, to compare two states.
+    /// Returns all objects without their counters and versions, so that two states can be compared.
     pub(crate) fn normalized_objects(&self) -> BTreeMap<String, Value> {
         let state = self.state();
         state
@@ -283,7 +286,7 @@ impl FakeKube {
             .collect()
     }
 
-    /// Lets the changing call fail that comes `calls` calls from now.
+    /// Makes the write call fail that comes `calls` calls from now.
     pub(crate) fn crash_after(&self, calls: usize, when: CrashPoint) {
         let mut state = self.state();
         let at = state.calls + calls;
@@ -296,8 +299,8 @@ impl FakeKube {
         state.there_now > 0 && pods.count() == state.there_now && state.behind.is_empty()
     }
 
-    /// One step of all other programs: StatefulSets create and delete pods, and pods start with the
-    /// current files and become ready.
+    /// Runs one step of all other programs: StatefulSets create and delete pods, and pods start
+    /// with the current config files and become ready.
     pub(crate) fn tick(&self) {
         let mut state = self.state();
         let sets: Vec<(FakeObjectKey, Value)> = state
@@ -379,7 +382,7 @@ impl FakeKube {
         }
 
         for ((plural, _, name), pod) in &state.objects {
-            // A StatefulSet was deleted without them, and no successor has adopted them.
+            // Detect orphaned pods: their StatefulSet was deleted, and no new one has adopted them.
             if plural == "pods"
                 && pod["metadata"]["ownerReferences"] == json!([])
                 && !state
@@ -530,7 +533,7 @@ pub(crate) fn is_ready(pod: &Value) -> bool {
     pod["status"]["conditions"][0]["status"] == "True"
 }
 
-/// The key-value pairs of a property file.
+/// Parses a properties file into key-value pairs.
 fn pairs(file: &str) -> BTreeMap<String, String> {
     file.lines()
         .filter_map(|line| line.split_once('='))
@@ -545,7 +548,7 @@ fn split_pod_name(pod: &str) -> (String, String) {
 }
 
 impl FakeKubeState {
-    /// Each Deployment has the pods that it asks for. They are not simulated.
+    /// Marks every Deployment as having all its replicas. The pods themselves are not simulated.
     fn run_deployments(&mut self) {
         let all = self.objects.iter();
         let deployments: Vec<(FakeObjectKey, Value)> = all
@@ -559,7 +562,7 @@ impl FakeKubeState {
         }
     }
 
-    /// The file with which a pod started, if its process runs.
+    /// Returns the config file with which a pod started, if its process is running.
     fn running_file(&self, pod: &str) -> Option<&str> {
         let annotations = &self.objects.get(&key("pods", pod))?["metadata"]["annotations"];
         (annotations["alive"] == "yes")
@@ -570,7 +573,7 @@ impl FakeKubeState {
         self.running_file(pod).is_some()
     }
 
-    /// The value of a key in that file.
+    /// Returns the value of a key in the config file with which a running pod started.
     fn running_value(&self, pod: &str, key: &str) -> Option<&str> {
         let mut lines = self.running_file(pod)?.lines();
         lines.find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
@@ -584,7 +587,8 @@ impl FakeKubeState {
         self.started_with(pod, "enableDLegerCommitLog")
     }
 
-    /// Brings a running process closer to the end of its master's log. Returns whether it is ready.
+    /// Lets a running broker catch up with its master by one tick. Returns whether the broker is
+    /// ready.
     fn advance(&mut self, pod: &str) -> bool {
         if !self.is_running(pod) {
             return !self.behind.contains_key(pod) || !pod.contains("broker");
@@ -612,7 +616,7 @@ impl FakeKubeState {
         })
     }
 
-    /// Members that run and have the whole log.
+    /// Returns the voting members of a dledger group that are running and have caught up.
     fn active(&self, set: &str) -> Vec<String> {
         let group = self.elected.get(set).cloned().unwrap_or_default();
         let there = |id: &&String| {
@@ -722,7 +726,7 @@ impl FakeKubeState {
         let mut away: BTreeMap<String, usize> = BTreeMap::new();
         for pod in self.known.iter().filter(|pod| !now_ready.contains(pod)) {
             let (set, ordinal) = split_pod_name(pod);
-            // A member that the group has removed no longer belongs to it.
+            // A pod that has been removed from its dledger group does not count as unavailable.
             let id = format!("n{ordinal}");
             let group = self.elected.get(&set);
             if group.is_none_or(|group| group.members.contains_key(&id)) {
@@ -996,7 +1000,7 @@ impl FakeKubeState {
         }
     }
 
-    /// Events that say why a StatefulSet has no pods.
+    /// Returns the Events that explain why a StatefulSet cannot create pods.
     fn warnings_about(&self, query: &str) -> Response<Body> {
         let events: Vec<Value> = self
             .no_pods
@@ -1172,7 +1176,7 @@ fn merge(object: &mut Value, patch: &Value) {
     }
 }
 
-/// RFC 7396: as [`merge`], and a null removes a field.
+/// Applies a JSON merge patch (RFC 7396). Unlike in [`merge`], a null removes a field.
 pub(crate) fn merge_patch(object: &mut Value, patch: &Value) {
     let Some(patch) = patch.as_object() else {
         *object = patch.clone();
@@ -1388,8 +1392,8 @@ impl ClusterAdmin for FakeKube {
         }
         let mut state = self.state();
 
-        // A call to a broker counts like a write: the process may crash before or after it takes
-        // effect.
+        // A request to a broker is counted like a write call: the operator may crash before or
+        // after it takes effect.
         state.calls += 1;
         let call = state.calls;
         let crash = state.crash.filter(|(at, _)| *at == call);

@@ -38,17 +38,20 @@ enum LeaderLeaseAction {
 /// What a candidate has observed of the Lease.
 #[derive(Debug, Default)]
 struct LeaderLeaseObserver {
-    seen: Option<(LeaseSpec, Instant)>,
+    /// The last content of the Lease that another replica holds, and when it was first observed.
+    last_seen: Option<(LeaseSpec, Instant)>,
 }
 
 impl LeaderLeaseObserver {
-    fn next(&mut self, spec: &LeaseSpec, me: &str, now: Instant) -> LeaderLeaseAction {
+    /// Records the current `spec` of the Lease, and decides what the candidate `identity` does.
+    fn next(&mut self, spec: &LeaseSpec, identity: &str, now: Instant) -> LeaderLeaseAction {
         let holder = spec.holder_identity.as_deref().unwrap_or_default();
-        if holder == me || holder.is_empty() {
+        if holder == identity || holder.is_empty() {
             return LeaderLeaseAction::Take;
         }
-        match &self.seen {
-            Some((seen, since)) if seen == spec => {
+
+        match &self.last_seen {
+            Some((previous, since)) if previous == spec => {
                 let seconds = spec
                     .lease_duration_seconds
                     .and_then(|s| u64::try_from(s).ok());
@@ -60,7 +63,7 @@ impl LeaderLeaseObserver {
                 }
             }
             _ => {
-                self.seen = Some((spec.clone(), now));
+                self.last_seen = Some((spec.clone(), now));
                 LeaderLeaseAction::Wait
             }
         }
@@ -85,9 +88,9 @@ impl LeaderElector {
         }
     }
 
-    /// Waits for the Lease, runs `work` while it holds the Lease, and releases it. The token given
-    /// to `work` is cancelled when the Lease is lost or when `shutdown` is cancelled. Returns
-    /// whether the Lease was lost.
+    /// Waits for the Lease, runs `work` while holding it, and then releases it. The token given to
+    /// `work` is cancelled when the Lease is lost or when `shutdown` is cancelled. Returns whether
+    /// the Lease was lost.
     pub async fn lead(
         mut self,
         shutdown: CancellationToken,
@@ -104,40 +107,48 @@ impl LeaderElector {
             identity = self.identity,
             "this operator holds the Lease and leads"
         );
-        let term = shutdown.child_token();
-        let lost = {
-            let work = work(term.clone());
-            tokio::pin!(work);
-            let lost = tokio::select! {
-                () = &mut work => false,
-                () = self.renew_loop() => true,
-            };
-            if lost {
-                tracing::error!(
-                    lease = self.name,
-                    "the Lease could not be renewed: stopping"
-                );
-                term.cancel();
-                // A controller that is still listing its objects does not end. By this time another
-                // replica may lead.
-                let _ = tokio::time::timeout(DURATION - RENEW_DEADLINE, work).await;
-            }
-            lost
-        };
-        if !lost {
+
+        let is_lost = self.run_term(shutdown.child_token(), work).await;
+        if !is_lost {
             self.release().await;
         }
-        lost
+        is_lost
     }
 
-    /// Renews the Lease until that has failed for [`RENEW_DEADLINE`].
+    /// Runs `work` while renewing the Lease. If the Lease is lost, cancels `term` and returns true.
+    async fn run_term(
+        &mut self,
+        term: CancellationToken,
+        work: impl AsyncFnOnce(CancellationToken),
+    ) -> bool {
+        let running_work = work(term.clone());
+        tokio::pin!(running_work);
+        let is_lost = tokio::select! {
+            () = &mut running_work => false,
+            () = self.renew_loop() => true,
+        };
+
+        if is_lost {
+            tracing::error!(
+                lease = self.name,
+                "the Lease could not be renewed: stopping"
+            );
+            term.cancel();
+            // A controller that is still listing its objects ignores the cancellation. Wait only
+            // until another replica may take over.
+            let _ = tokio::time::timeout(DURATION - RENEW_DEADLINE, running_work).await;
+        }
+        is_lost
+    }
+
+    /// Keeps renewing the Lease. Returns once that has failed for [`RENEW_DEADLINE`].
     async fn renew_loop(&mut self) {
-        let mut renewed = Instant::now();
-        while renewed.elapsed() < RENEW_DEADLINE {
+        let mut renewed_at = Instant::now();
+        while renewed_at.elapsed() < RENEW_DEADLINE {
             tokio::time::sleep(RETRY).await;
-            let left = RENEW_DEADLINE.saturating_sub(renewed.elapsed());
-            if tokio::time::timeout(left, self.try_once()).await == Ok(true) {
-                renewed = Instant::now();
+            let time_left = RENEW_DEADLINE.saturating_sub(renewed_at.elapsed());
+            if tokio::time::timeout(time_left, self.try_once()).await == Ok(true) {
+                renewed_at = Instant::now();
             }
         }
     }
@@ -145,7 +156,7 @@ impl LeaderElector {
     /// Tries once to take or renew the Lease. Returns whether this replica holds it now.
     async fn try_once(&mut self) -> bool {
         match self.take_or_renew().await {
-            Ok(ours) => ours,
+            Ok(is_held) => is_held,
             Err(error) if is_conflict(&error) => false,
             Err(error) => {
                 tracing::warn!(%error, lease = self.name, "cannot read or write the Lease");
@@ -162,21 +173,19 @@ impl LeaderElector {
                 name: Some(self.name.clone()),
                 ..ObjectMeta::default()
             };
-            self.api
-                .create(
-                    &PostParams::default(),
-                    &Lease {
-                        metadata,
-                        spec: Some(spec),
-                    },
-                )
-                .await?;
+            let new_lease = Lease {
+                metadata,
+                spec: Some(spec),
+            };
+            self.api.create(&PostParams::default(), &new_lease).await?;
             return Ok(true);
         };
+
         let spec = lease.spec.take().unwrap_or_default();
         if self.watch.next(&spec, &self.identity, Instant::now()) == LeaderLeaseAction::Wait {
             return Ok(false);
         }
+
         // The write contains the resource version that was read, so if two candidates write, only
         // one succeeds.
         lease.spec = Some(self.spec(&spec, now));
@@ -186,25 +195,26 @@ impl LeaderElector {
         Ok(true)
     }
 
+    /// Returns the spec with which this replica takes or renews a Lease whose spec is `before`.
     fn spec(&self, before: &LeaseSpec, now: MicroTime) -> LeaseSpec {
-        let mine = before.holder_identity.as_deref() == Some(self.identity.as_str());
+        let is_renewal = before.holder_identity.as_deref() == Some(self.identity.as_str());
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),
             lease_duration_seconds: i32::try_from(DURATION.as_secs()).ok(),
-            acquire_time: if mine {
+            acquire_time: if is_renewal {
                 before.acquire_time.clone()
             } else {
                 Some(now.clone())
             },
             renew_time: Some(now),
-            lease_transitions: Some(before.lease_transitions.unwrap_or(0) + i32::from(!mine)),
+            lease_transitions: Some(before.lease_transitions.unwrap_or(0) + i32::from(!is_renewal)),
             ..before.clone()
         }
     }
 
     /// Releases the Lease, so that the next replica can take over at once.
     async fn release(&mut self) {
-        let released = async {
+        let release = async {
             let mut lease = self.api.get(&self.name).await?;
             if let Some(spec) = &mut lease.spec
                 && spec.holder_identity.as_deref() == Some(self.identity.as_str())
@@ -216,7 +226,8 @@ impl LeaderElector {
             }
             Ok::<(), kube::Error>(())
         };
-        match tokio::time::timeout(RETRY, released).await {
+
+        match tokio::time::timeout(RETRY, release).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(%error, "could not release the Lease"),
             Err(_) => tracing::debug!("could not release the Lease in time"),
@@ -224,21 +235,23 @@ impl LeaderElector {
     }
 }
 
-/// The replica that leads. To know that it still runs, this waits until it renews the Lease.
+/// Returns the identity of the replica that leads. To be sure that it is still running, this waits
+/// until it renews the Lease.
 pub async fn leader(client: Client, namespace: &str, name: &str) -> anyhow::Result<String> {
     let api: Api<Lease> = Api::namespaced(client, namespace);
-    let begun = Instant::now();
-    let mut first = None;
+    let started_at = Instant::now();
+    let mut first_spec = None;
     loop {
         let spec = api.get_opt(name).await?.and_then(|lease| lease.spec);
         let holder = spec.as_ref().and_then(|spec| spec.holder_identity.clone());
         if let Some(holder) = holder.filter(|holder| !holder.is_empty())
-            && first.get_or_insert_with(|| spec.clone()) != &spec
+            && first_spec.get_or_insert_with(|| spec.clone()) != &spec
         {
             return Ok(holder);
         }
+
         anyhow::ensure!(
-            begun.elapsed() < DURATION * 2,
+            started_at.elapsed() < DURATION * 2,
             "no replica of the operator renews the Lease {namespace}/{name}: see the log of its pods"
         );
         tokio::time::sleep(RETRY).await;

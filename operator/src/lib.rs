@@ -1,9 +1,10 @@
-//! The operator: it keeps every RocketCluster in a Kubernetes cluster as its spec says.
+//! The operator, which keeps every RocketCluster in a Kubernetes cluster in the state that its spec
+//! describes.
 //!
 //! [`controller`] reads the cluster, lets `operator_core` decide, and carries the decision out. It
 //! may be stopped at any point and continue later. [`lease`] elects one of several replicas.
 //! `operator_executor` sends the requests to brokers and name servers. This crate does not depend
-//! on their code; it uses only the wire protocol and the Kubernetes API.
+//! on the servers' code; it uses only their wire protocol and the Kubernetes API.
 
 pub mod config;
 pub mod controller;

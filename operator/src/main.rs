@@ -13,11 +13,11 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs the operator until it is told to stop
+    /// Runs the operator until it receives SIGTERM or SIGINT
     Run(Box<OperatorRunArgs>),
     /// Checks that an installed operator works
     Check(Box<OperatorRunArgs>),
-    /// Prints the custom resource definition
+    /// Prints the custom resource definitions
     Crd,
 }
 

@@ -20,8 +20,8 @@ struct ReasonMetricLabels {
     reason: String,
 }
 
-/// A condition of a RocketCluster. The names differ from the labels that Prometheus gives the
-/// operator's own pod.
+/// The labels of a RocketCluster's condition. Their names avoid those that Prometheus attaches to
+/// the operator's own pod.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ConditionMetricLabels {
     cluster_namespace: String,
@@ -29,7 +29,8 @@ struct ConditionMetricLabels {
     condition: &'static str,
 }
 
-/// The conditions that are reported. The others repeat them for other tools.
+/// The conditions that are exported as metrics. The other conditions only repeat these for other
+/// tools.
 const CONDITIONS: [&str; 7] = [
     READY,
     AVAILABLE,
@@ -52,8 +53,8 @@ pub struct OperatorMetrics {
     conditions: Family<ConditionMetricLabels, Gauge>,
 }
 
-/// Upper bounds of the histogram. A reconcile without changes takes milliseconds; one with a server
-/// that does not answer takes some seconds.
+/// The upper bounds of the duration histogram, in seconds. A reconcile without changes takes
+/// milliseconds, and one with an unresponsive server takes several seconds.
 const DURATION_BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0];
 
 impl Default for OperatorMetrics {
@@ -68,26 +69,31 @@ impl Default for OperatorMetrics {
             leader: Gauge::default(),
             conditions: Family::default(),
         };
+
         if let Ok(mut registry) = metrics.registry.lock() {
-            registry.register("reconciles", "Reconciles begun", metrics.reconciles.clone());
+            registry.register(
+                "reconciles",
+                "Reconciles of RocketClusters, including failed ones",
+                metrics.reconciles.clone(),
+            );
             registry.register(
                 "reconcile_failures",
-                "Reconciles that stopped on an error",
+                "Reconciles that failed with an error, by reason",
                 metrics.failures.clone(),
             );
             registry.register(
                 "reconcile_seconds",
-                "Time of a reconcile",
+                "Duration of the reconcile of a RocketCluster",
                 metrics.seconds.clone(),
             );
             registry.register(
                 "pod_restarts",
-                "Pods restarted because of a change",
+                "Pods that the operator has restarted, for example to apply a change",
                 metrics.restarts.clone(),
             );
             registry.register(
                 "objects_pruned",
-                "Objects deleted because they were no longer wanted",
+                "Kubernetes objects that the operator has deleted because their cluster no longer needs them",
                 metrics.pruned.clone(),
             );
             registry.register(
@@ -120,9 +126,9 @@ fn condition_labels(
 }
 
 impl OperatorMetrics {
-    pub(crate) fn record_reconcile(&self, took: Duration) {
+    pub(crate) fn record_reconcile(&self, duration: Duration) {
         self.reconciles.inc();
-        self.seconds.observe(took.as_secs_f64());
+        self.seconds.observe(duration.as_secs_f64());
     }
 
     /// Counts a reconcile that stopped on an error.
@@ -142,9 +148,9 @@ impl OperatorMetrics {
         self.pruned.inc();
     }
 
-    pub(crate) fn set_leader(&self, leads: bool) {
-        self.leader.set(i64::from(leads));
-        if !leads {
+    pub(crate) fn set_leader(&self, is_leader: bool) {
+        self.leader.set(i64::from(is_leader));
+        if !is_leader {
             // The next leader reports the clusters.
             self.conditions.clear();
         }
@@ -153,9 +159,9 @@ impl OperatorMetrics {
     /// Reports the conditions of a cluster.
     pub fn set_conditions(&self, namespace: &str, name: &str, conditions: &[Condition]) {
         for (labels, condition) in condition_labels(namespace, name) {
-            let found = conditions.iter().find(|c| c.type_ == condition);
-            match found.map(|c| c.status.as_str()) {
-                // 0 would report an outage that nobody has seen.
+            let current = conditions.iter().find(|c| c.type_ == condition);
+            match current.map(|c| c.status.as_str()) {
+                // The series is removed, because 0 would report an outage that nobody has observed.
                 Some("Unknown") if condition == AVAILABLE => drop(self.conditions.remove(&labels)),
                 status => {
                     let value = i64::from(status == Some("True"));
@@ -172,7 +178,7 @@ impl OperatorMetrics {
         }
     }
 
-    /// OpenMetrics text.
+    /// Encodes all metrics in the OpenMetrics text format.
     pub fn text(&self) -> String {
         let mut text = String::new();
         let Ok(registry) = self.registry.lock() else {

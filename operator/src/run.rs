@@ -15,6 +15,7 @@ use operator_executor::metadata::RemotingMetadataAdmin;
 use operator_executor::{RemotingClusterAdmin, backup_agent};
 use remoting::http::HealthProbeFailure;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -27,56 +28,71 @@ use crate::lease::{self, LeaderElector};
 use crate::metrics::OperatorMetrics;
 use crate::traces::TracerGuard;
 
-/// Time between two returns of free memory to the system. Each takes a few milliseconds.
+/// How often free memory is returned to the operating system. Each time takes a few milliseconds.
 const MEMORY_TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Without a limit, a request to an API server whose node is lost would block its reconcile forever.
-/// It is longer than a watch, which the server ends after 290 s.
+/// Read timeout of requests to the API server. Without it, a request to a server whose node is lost
+/// would block its reconcile forever. It is longer than a watch, which the server ends after 290 s.
 const API_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Runs until it is told to stop.
+/// Runs the operator until it receives SIGTERM or SIGINT.
 pub fn run(args: OperatorRunArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .context("cannot start threads")?;
-    let _inside = runtime.enter();
-    let traces = TracerGuard::init();
+    let _runtime_guard = runtime.enter();
+    let _tracer = init_tracing(args.log_format);
+    runtime.block_on(serve(args))
+}
+
+/// Installs the global subscriber for logs and traces. Traces are exported as long as the returned
+/// guard lives.
+fn init_tracing(log_format: LogFormat) -> Option<TracerGuard> {
+    let (tracer, tracer_error) = match TracerGuard::init() {
+        Ok(tracer) => (tracer, None),
+        Err(error) => (None, Some(error)),
+    };
+
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    let log = match args.log_format {
+    let log_layer = match log_format {
         LogFormat::Json => fmt::layer().json().with_filter(filter).boxed(),
         LogFormat::Text => fmt::layer()
             .with_ansi(std::io::stdout().is_terminal())
             .with_filter(filter)
             .boxed(),
     };
-    let all = tracing_subscriber::registry().with(log);
-    let (traces, error) = match traces {
-        Ok(traces) => (traces, None),
-        Err(error) => (None, Some(error)),
-    };
-    all.with(traces.as_ref().map(TracerGuard::layer)).init();
-    // Clusters matter more than traces.
-    if let Some(error) = error {
+    tracing_subscriber::registry()
+        .with(log_layer)
+        .with(tracer.as_ref().map(TracerGuard::layer))
+        .init();
+
+    // The operator runs even if traces cannot be exported, because the clusters matter more.
+    if let Some(error) = tracer_error {
         tracing::error!("no traces: {error:#}");
     }
-    runtime.block_on(serve(args))
+    tracer
 }
 
-async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
-    let shutdown = CancellationToken::new();
+/// Spawns a task that cancels `shutdown` on SIGTERM or SIGINT, and ends once it is cancelled.
+fn spawn_signal_handler(shutdown: CancellationToken) -> std::io::Result<JoinHandle<()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let stop = shutdown.clone();
-    let signals = tokio::spawn(async move {
+    Ok(tokio::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
-            () = stop.cancelled() => {}
+            () = shutdown.cancelled() => {}
         }
         tracing::info!("stopping");
-        stop.cancel();
-    });
+        shutdown.cancel();
+    }))
+}
+
+/// Serves the probes and metrics, and runs the controllers whenever this replica is the leader.
+async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
+    let shutdown = CancellationToken::new();
+    let signals = spawn_signal_handler(shutdown.clone())?;
 
     let metrics = Arc::new(OperatorMetrics::default());
     let health = Arc::new(OperatorHealth {
@@ -108,6 +124,7 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
         tag = args.image_tag,
         "serving RocketClusters"
     );
+
     let topics = Arc::new(topics::MetadataReconcileContext {
         context: context.clone(),
         brokers: Arc::new(RemotingMetadataAdmin::default()),
@@ -118,20 +135,25 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
     });
     let work = async |term: CancellationToken| {
         metrics.set_leader(true);
-        let clusters = controller::run(context.clone(), &namespaces, term.clone());
-        let count = args.concurrency;
-        let declared = topics::run(topics.clone(), &namespaces, count, term.clone());
-        let backups = backups::run(backups.clone(), &namespaces, count, term);
-        futures::future::join3(clusters, declared, backups).await;
+        let concurrency = args.concurrency;
+        futures::future::join3(
+            controller::run(context.clone(), &namespaces, term.clone()),
+            topics::run(topics.clone(), &namespaces, concurrency, term.clone()),
+            backups::run(backups.clone(), &namespaces, concurrency, term),
+        )
+        .await;
         metrics.set_leader(false);
     };
+
     let namespace = &args.pod_namespace;
     let lease = &args.lease_name;
     let candidate = || LeaderElector::new(client.clone(), namespace, lease, &args.pod_name);
-    // After a lost Lease this replica is a candidate again. Perhaps only the API server was slow.
+    // After losing the Lease, this replica becomes a candidate again: perhaps the API server was
+    // only slow.
     while candidate().lead(shutdown.clone(), &work).await {
         metrics.set_leader(false);
     }
+
     shutdown.cancel();
     signals.await.context("signal handler")
 }
@@ -147,22 +169,22 @@ fn client_with_read_timeout(mut config: Config) -> kube::Result<Client> {
     Client::try_from(config)
 }
 
-/// After hundreds of clusters were changed at once, most of the process's memory is free, but glibc
-/// keeps it.
+/// Periodically returns free memory to the operating system. After hundreds of clusters were
+/// changed at once, most of the process's memory is free, but glibc would keep it.
 async fn trim_memory() {
     let mut tick = tokio::time::interval(MEMORY_TRIM_INTERVAL);
     loop {
         tick.tick().await;
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
-        // SAFETY: It locks the allocator like any allocation, and changes only memory that nobody
-        // uses.
+        // SAFETY: `malloc_trim` locks the allocator like any allocation, and touches only unused
+        // memory.
         unsafe {
             libc::malloc_trim(0);
         }
     }
 }
 
-/// Checks an installation: the definition is served, and a replica leads.
+/// Checks an installation: the CRDs are served, and a replica is the leader.
 pub fn check_installation(args: OperatorRunArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;
     runtime.block_on(async {
@@ -174,8 +196,8 @@ pub fn check_installation(args: OperatorRunArgs) -> anyhow::Result<()> {
     })
 }
 
-/// Detects two mistakes of an installation at the start; otherwise only watches would fail again
-/// and again.
+/// Checks that every CRD is installed and that the operator may list its objects. Without this
+/// check at startup, either mistake would show only as watches that fail repeatedly.
 async fn check(client: &Client, args: &OperatorRunArgs) -> anyhow::Result<()> {
     check_crd_served::<RocketCluster>(client, args).await?;
     check_crd_served::<RocketTopic>(client, args).await?;
@@ -188,12 +210,12 @@ async fn check_crd_served<K>(client: &Client, args: &OperatorRunArgs) -> anyhow:
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + std::fmt::Debug,
 {
-    let one = kube::api::ListParams::default().limit(1);
+    let one_item = kube::api::ListParams::default().limit(1);
     let api: Api<kube::core::PartialObjectMeta<K>> = match args.namespaces().first() {
         Some(namespace) => Api::namespaced(client.clone(), namespace),
         None => Api::all(client.clone()),
     };
-    api.list(&one).await.map(drop).with_context(|| {
+    api.list(&one_item).await.map(drop).with_context(|| {
         format!("cannot list {}s: is the definition installed (value crds.install of the chart, or kubectl apply --server-side -f crds/), and may this account read it?", K::kind(&()))
     })
 }
@@ -208,7 +230,7 @@ impl remoting::http::HealthCheck for OperatorHealth {
         Ok(())
     }
 
-    // A replica that waits for the Lease counts as ready.
+    // A replica that is waiting for the Lease is ready too.
     fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.started()
     }

@@ -1,6 +1,6 @@
-//! Traces of reconciles with OpenTelemetry: each has a span, with one below it for every request to
-//! the Kubernetes API and to brokers. They are sent only if the standard variable
-//! `OTEL_EXPORTER_OTLP_ENDPOINT` names a collector.
+//! Exports traces of reconciles with OpenTelemetry. Each reconcile has a span, with a child span
+//! for every request to the Kubernetes API and to brokers. Traces are sent only if the standard
+//! variable `OTEL_EXPORTER_OTLP_ENDPOINT` names a collector.
 
 use anyhow::Context as _;
 use opentelemetry::trace::TracerProvider as _;
@@ -18,18 +18,22 @@ const ENDPOINTS: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
 ];
 
-/// Sends what is left when it is dropped.
+/// Keeps the trace exporter alive, and flushes the remaining spans when it is dropped.
 pub(crate) struct TracerGuard(SdkTracerProvider);
 
 impl TracerGuard {
-    /// Returns `None` if nobody wants traces. Needs the runtime of tokio.
+    /// Starts the exporter. Returns `None` if no collector is configured. Must be called inside a
+    /// tokio runtime.
     pub(crate) fn init() -> anyhow::Result<Option<Self>> {
         let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         if !ENDPOINTS.iter().any(is_set) {
             return Ok(None);
         }
-        let exporter = SpanExporter::builder().with_tonic().build();
-        let exporter = exporter.context("cannot send traces")?;
+
+        let exporter = SpanExporter::builder()
+            .with_tonic()
+            .build()
+            .context("cannot send traces")?;
         let mut resource = Resource::builder();
         if std::env::var_os("OTEL_SERVICE_NAME").is_none() {
             resource = resource.with_service_name("rocketcluster-operator");
@@ -40,7 +44,8 @@ impl TracerGuard {
         Ok(Some(Self(provider.build())))
     }
 
-    /// Passes the spans of reconciles and of their requests on. Log lines are not part of them.
+    /// Returns the layer that exports the spans of reconciles and of their requests. Log lines are
+    /// not included.
     pub(crate) fn layer<S>(&self) -> impl Layer<S> + use<S>
     where
         S: Subscriber + for<'span> LookupSpan<'span>,

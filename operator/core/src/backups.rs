@@ -1,4 +1,5 @@
-//! Backups on request (`RocketBackup`): decides which brokers make them, and what the status says.
+//! On-demand backups (`RocketBackup`): selects the brokers that create them, and computes the
+//! status.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -9,28 +10,29 @@ use crate::api::{
 use crate::status::{ConditionUpdate, READY, condition, reconciling};
 use crate::text::list;
 
-/// The broker that saves its group.
+/// The broker that backs up its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupSourcePod {
-    /// Broker name.
+    /// The broker name of the group.
     pub group: String,
     /// The pod of the master, or `None` while the group has none.
     pub pod: Option<String>,
 }
 
-/// What a broker's agent says about a requested backup.
+/// The progress of a requested backup, as a broker's backup sidecar reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupProgress {
     Done {
-        /// In milliseconds since 1970.
+        /// The point in time that the backup captures, in milliseconds since the Unix epoch.
         time: i64,
         bytes: i64,
     },
-    /// Not yet, with the reason if it is known.
+    /// The backup is not complete yet. Holds the reason, if it is known.
     Waits(Option<String>),
 }
 
-/// The brokers to ask. If the cluster cannot be backed up, the error says what the user has to do.
+/// Returns the brokers that should create the backup. If the cluster cannot be backed up, the error
+/// tells the user what to do.
 pub fn targets(
     backup: &RocketBackup,
     cluster: Option<&RocketCluster>,
@@ -40,9 +42,10 @@ pub fn targets(
         cluster.ok_or_else(|| format!("there is no RocketCluster {name} in this namespace"))?;
     if cluster.spec.broker.backup.is_none() {
         return Err(format!(
-            "the RocketCluster {name} does not say where to save: set its field spec.broker.backup"
+            "the RocketCluster {name} has no backup location: set its field spec.broker.backup"
         ));
     }
+
     let groups = cluster.status.iter().flat_map(|s| &s.broker_groups);
     let targets = Vec::from_iter(groups.map(|group| BackupSourcePod {
         group: group.name.clone(),
@@ -51,21 +54,23 @@ pub fn targets(
     if targets.is_empty() {
         return Err(format!("the RocketCluster {name} has no brokers yet"));
     }
+
     Ok(targets)
 }
 
-/// How long the backup is kept; `None` for ever, which more than 136 years are taken for.
+/// Returns how long the backup is kept, or `None` if it is kept forever. A duration that does not
+/// fit into a `u32` (about 136 years) is treated as forever.
 pub fn keep_seconds(backup: &RocketBackup) -> Option<u32> {
     backup.spec.keep?.as_secs().try_into().ok()
 }
 
-/// The status while nothing can be done.
-pub fn pending_status(backup: &RocketBackup, why: &str, now: &Time) -> RocketBackupStatus {
-    let says = ConditionUpdate::new(READY, false, "Pending", why);
-    status(backup, BackupPhase::Pending, says, now)
+/// Returns the status of a backup that cannot start yet.
+pub fn pending_status(backup: &RocketBackup, reason: &str, now: &Time) -> RocketBackupStatus {
+    let ready = ConditionUpdate::new(READY, false, "Pending", reason);
+    status(backup, BackupPhase::Pending, ready, now)
 }
 
-/// The status after the brokers have been asked.
+/// Returns the status that follows from the brokers' responses.
 pub fn status_from_progress(
     backup: &RocketBackup,
     responses: &[(BackupSourcePod, BackupProgress)],
@@ -83,57 +88,64 @@ pub fn status_from_progress(
                     size_bytes: *bytes,
                 })
             }
-            (BackupProgress::Waits(Some(why)), Some(pod)) => waits.push(format!("{pod}: {why}")),
-            (_, Some(pod)) => waits.push(format!("{pod} saves its store")),
+            (BackupProgress::Waits(Some(reason)), Some(pod)) => {
+                waits.push(format!("{pod}: {reason}"))
+            }
+            (_, Some(pod)) => waits.push(format!("{pod} is backing up its store")),
             (_, None) => waits.push(format!("{} has no master", target.group)),
         }
     }
+
     if !waits.is_empty() {
-        let says = ConditionUpdate::new(READY, false, "Running", list(&waits));
+        let ready = ConditionUpdate::new(READY, false, "Running", list(&waits));
         return RocketBackupStatus {
             broker_groups: groups,
-            ..status(backup, BackupPhase::Running, says, now)
+            ..status(backup, BackupPhase::Running, ready, now)
         };
     }
+
     let size_bytes = groups.iter().map(|group| group.size_bytes).sum();
     let size = format_size(size_bytes);
-    let message = format!("{size} of {} broker groups are saved", groups.len());
-    let says = ConditionUpdate::new(READY, true, "Completed", message);
+    let message = format!("backed up {size} from {} broker groups", groups.len());
+    let ready = ConditionUpdate::new(READY, true, "Completed", message);
     let keep = keep_seconds(backup).map(|seconds| SignedDuration::from_secs(seconds.into()));
+
     RocketBackupStatus {
         completed_at: Some(now.clone()),
         expires_at: keep.and_then(|keep| Some(Time(now.0.checked_add(keep).ok()?))),
         size_bytes: Some(size_bytes),
         broker_groups: groups,
-        ..status(backup, BackupPhase::Completed, says, now)
+        ..status(backup, BackupPhase::Completed, ready, now)
     }
 }
 
+/// Builds a status with the given phase and Ready condition, and adds Reconciling if it applies.
 fn status(
     backup: &RocketBackup,
     phase: BackupPhase,
-    says: ConditionUpdate,
+    ready: ConditionUpdate,
     now: &Time,
 ) -> RocketBackupStatus {
-    let before = backup
+    let previous = backup
         .status
         .as_ref()
         .map_or(&[][..], |status| &status.conditions);
     let generation = backup.metadata.generation;
-    let goes_on = reconciling(&says);
+    let reconciling_update = reconciling(&ready);
+
     RocketBackupStatus {
         observed_generation: generation,
         phase: Some(phase),
-        conditions: [says]
+        conditions: [ready]
             .into_iter()
-            .chain(goes_on)
-            .map(|says| condition(says, generation, before, now))
+            .chain(reconciling_update)
+            .map(|update| condition(update, generation, previous, now))
             .collect(),
         ..RocketBackupStatus::default()
     }
 }
 
-/// With the units that Kubernetes uses.
+/// Formats a size with the binary units that Kubernetes uses.
 fn format_size(bytes: i64) -> String {
     let units = [("Gi", 30), ("Mi", 20), ("Ki", 10)];
     let unit = units.iter().find(|(_, shift)| bytes >> shift > 0);

@@ -19,7 +19,7 @@ pub(crate) fn cluster(spec: Value) -> ValidatedClusterSpec {
     validate(&object, &OperatorDefaults::default()).unwrap()
 }
 
-/// All pods exist, run with their file, and are registered.
+/// A cluster whose pods all exist, run with their current configuration file, and are registered.
 pub(crate) fn healthy(cluster: &ValidatedClusterSpec) -> ObservedCluster {
     let objects = build(cluster);
     let mut observed = ObservedCluster {

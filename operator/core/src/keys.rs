@@ -3,7 +3,8 @@
 use config::broker::{BrokerConfig, CLAMPED_KEYS, KEYS};
 use config::key::{ConfigKeyDefinition, ConfigKeyMutability};
 
-/// The broker's key with this name. Former names do not count: a broker does not report them.
+/// Returns the definition of the broker key with this name. Former names of keys are not matched,
+/// because a broker does not report them.
 pub fn broker_key(name: &str) -> Option<&'static ConfigKeyDefinition<BrokerConfig>> {
     KEYS.iter().find(|key| key.name == name)
 }
@@ -17,21 +18,26 @@ pub fn is_dynamic(name: &str) -> bool {
 pub fn value_error(name: &str, value: &str) -> Option<String> {
     let key = broker_key(name)?;
     let Some(config) = key.parse(value) else {
-        return Some(format!("\"{}\" is not {}", value.trim(), key.valid_values));
+        return Some(format!(
+            "\"{}\" is not {}",
+            value.trim(),
+            key.expected_value()
+        ));
     };
     let (value, low, high) = key.out_of_range(&config)?;
-    (!CLAMPED_KEYS.contains(&name)).then(|| format!("{value} is not within {low} to {high}"))
+    (!CLAMPED_KEYS.contains(&name)).then(|| format!("{value} is not between {low} and {high}"))
 }
 
-/// Whether a broker that is given the value `wanted` reports the value `running`.
-pub fn values_equal(name: &str, wanted: &str, running: &str) -> bool {
+/// Returns whether a broker that is configured with the value `desired` reports the value
+/// `running`.
+pub fn values_equal(name: &str, desired: &str, running: &str) -> bool {
     let effective = |text| {
         let mut config = broker_key(name)?.parse(text)?;
         config.clamp();
         Some(config)
     };
-    wanted.trim() == running.trim()
-        || effective(wanted).is_some_and(|wanted| Some(wanted) == effective(running))
+    desired.trim() == running.trim()
+        || effective(desired).is_some_and(|desired| Some(desired) == effective(running))
 }
 
 #[cfg(test)]
@@ -59,13 +65,13 @@ mod tests {
     #[test]
     fn values_that_cannot_be() {
         for (name, value, says) in [
+            ("fileReservedTime", "soon", Some("a whole number of hours")),
+            ("fileReservedTime", "48", None),
             (
                 "fileReservedTime",
-                "soon",
-                Some("a whole number of 32 bits"),
+                "0",
+                Some("not between 1 and 2147483647"),
             ),
-            ("fileReservedTime", "48", None),
-            ("fileReservedTime", "0", Some("not within 1 to 2147483647")),
             ("traceOn", "TRUE", None),
             ("traceOn", "yes", Some("true or false")),
             ("regionId", "anything", None),

@@ -1,14 +1,18 @@
 //! The types of a RocketCluster, and all decisions that need no access to a cluster.
 //!
-//! [`api`] has the types that users write. [`validate`] turns a spec into a
-//! [`ValidatedClusterSpec`](validate::ValidatedClusterSpec), which has passed all checks. [`build`]
-//! makes its Kubernetes objects. [`plan`] decides what may be done now, with a reason for
-//! everything that must wait, and keeps what the next plan has to know in a [`record`].
-//! [`upgrade_queue`] decides which cluster takes over what a new version of the operator changes.
-//! [`status`] reports to the user. [`topics`] does the same for topics and consumer groups.
-//! [`security`] has the content of the Secrets. All of this is pure: no client, no clock, no async.
-//! The operator carries out a plan on Kubernetes; `rocketctl` uses the same objects to start local
-//! processes.
+//! - [`api`] defines the resources that users write.
+//! - [`validate`] checks a spec and turns it into a
+//!   [`ValidatedClusterSpec`](validate::ValidatedClusterSpec).
+//! - [`build`] generates the Kubernetes objects of a validated spec.
+//! - [`plan`] decides what may be done now, and gives a reason for everything that must wait. It
+//!   stores what the next plan needs to know in a [`record`].
+//! - [`upgrade_queue`] decides which cluster adopts the changes of a new operator version next.
+//! - [`status`] computes the status that users see.
+//! - [`topics`] plans and reports in the same way for topics and consumer groups.
+//! - [`security`] generates the content of the Secrets.
+//!
+//! All of this code is pure: it uses no client, no clock and no async. The operator executes a plan
+//! on Kubernetes, and `rocketctl` uses the same objects to start local processes.
 
 pub mod api;
 pub mod backups;

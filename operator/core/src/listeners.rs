@@ -1,5 +1,7 @@
-//! The addresses that the clients of each listener use. Name servers and brokers tell them to
-//! everybody who asks through a port of that listener, and the brokers' own addresses to all others.
+//! The addresses that the clients of each listener use.
+//!
+//! Name servers and brokers advertise a listener's addresses to clients that connect through a port
+//! of that listener. All other clients get the brokers' internal addresses.
 
 use std::collections::BTreeMap;
 
@@ -13,27 +15,29 @@ use crate::plan::{ListenerAddresses, ObservedCluster, ObservedPod, desired_pods}
 use crate::ports::{host_port, numbered_ports};
 use crate::validate::ValidatedClusterSpec;
 
-/// Finds the addresses of each listener in what Kubernetes reports of Services and pods.
+/// Resolves the addresses of each listener from the observed Services and pods.
 pub fn addresses(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     services: &[Service],
 ) -> BTreeMap<String, ListenerAddresses> {
-    let services = services
+    let services_by_name: BTreeMap<&str, &Service> = services
         .iter()
-        .filter_map(|s| Some((s.metadata.name.as_deref()?, s)));
-    let services = BTreeMap::from_iter(services);
-    let of_listener = |listener: &ListenerSpec| {
+        .filter_map(|service| Some((service.metadata.name.as_deref()?, service)))
+        .collect();
+
+    let resolve = |listener: &ListenerSpec| {
         let resolver = AddressResolver {
             listener,
             observed,
-            services: &services,
+            services: &services_by_name,
         };
         (listener.name.clone(), resolver.addresses(cluster))
     };
-    cluster.listeners.iter().map(of_listener).collect()
+    cluster.listeners.iter().map(resolve).collect()
 }
 
+/// Resolves the addresses of one listener.
 struct AddressResolver<'a> {
     listener: &'a ListenerSpec,
     observed: &'a ObservedCluster,
@@ -41,14 +45,14 @@ struct AddressResolver<'a> {
 }
 
 impl AddressResolver<'_> {
-    /// The listener's counterpart of the inner Service `name`.
+    /// Returns the listener's counterpart of the internal Service `name`.
     fn service(&self, name: &str) -> Option<&Service> {
         let name = names::listener_service(name, &self.listener.name);
         self.services.get(name.as_str()).copied()
     }
 
-    /// The host at which `port` leads to the same pods as the inner Service `name`; `None` until
-    /// Kubernetes has provided that way. `pod` is one of these pods.
+    /// Returns the host at which `port` leads to the same pods as the internal Service `name`, or
+    /// `None` until Kubernetes has set up that route. `pod` is one of these pods.
     fn host(
         &self,
         name: &str,
@@ -57,105 +61,124 @@ impl AddressResolver<'_> {
         port: i32,
     ) -> Option<String> {
         let listener = self.listener;
-        let given = listener.host_of(name, is_name_server);
-        let node = || self.observed.pod(pod?)?.node_ip.clone();
+        let configured_host = listener.host_of(name, is_name_server);
+        let node_ip = || self.observed.pod(pod?)?.node_ip.clone();
         let service = self.service(name);
+
         match listener.r#type {
             // Until a pod restarts, these ports of its node may belong to another listener.
             ListenerType::HostPort => {
-                let own = pod.and_then(|pod| self.observed.pod(pod));
-                let is_ready = own.is_none_or(|own| own.listener(&listener.name).is_some());
-                given.or_else(node).filter(|_| is_ready)
+                let observed_pod = pod.and_then(|pod| self.observed.pod(pod));
+                if observed_pod.is_some_and(|pod| pod.listener(&listener.name).is_none()) {
+                    return None;
+                }
+                configured_host.or_else(node_ip)
             }
-            // A port that Kubernetes has refused leads to somebody else's Service.
+            // If Kubernetes has rejected the node port, it belongs to some other Service.
             ListenerType::NodePort => {
                 let mut ports = service?.spec.as_ref()?.ports.iter().flatten();
-                ports.find(|own| own.node_port == Some(port))?;
-                given.or_else(node)
+                ports.find(|service_port| service_port.node_port == Some(port))?;
+                configured_host.or_else(node_ip)
             }
             ListenerType::LoadBalancer => {
                 let balancer = service?.status.as_ref()?.load_balancer.as_ref()?;
                 let first = balancer.ingress.as_ref()?.first()?;
-                given.or_else(|| first.ip.clone().or_else(|| first.hostname.clone()))
+                configured_host.or_else(|| first.ip.clone().or_else(|| first.hostname.clone()))
             }
-            ListenerType::ClusterIP => given.or(service?.spec.as_ref()?.cluster_ip.clone()),
+            ListenerType::ClusterIP => {
+                configured_host.or(service?.spec.as_ref()?.cluster_ip.clone())
+            }
         }
     }
 
+    /// Resolves the addresses of all name servers and brokers, and notes which are still missing.
     fn addresses(&self, cluster: &ValidatedClusterSpec) -> ListenerAddresses {
         let listener = self.listener;
-        let mut found = ListenerAddresses::default();
-        let mut servers = Vec::new();
-        for wanted in desired_pods(cluster) {
-            let pod = &wanted.pod;
-            let is_broker = wanted.component == ClusterComponent::Broker;
-            let (name, port, grpc) = match listener.first_port {
-                first if !is_broker => (&wanted.stateful_set, first.unwrap_or(NAME_SERVER_PORT), 0),
+        let mut addresses = ListenerAddresses::default();
+        let mut name_servers = Vec::new();
+
+        for desired in desired_pods(cluster) {
+            let pod = &desired.pod;
+            let is_broker = desired.component == ClusterComponent::Broker;
+            let (service_name, port, grpc_port) = match listener.first_port {
+                first_port if !is_broker => (
+                    &desired.stateful_set,
+                    first_port.unwrap_or(NAME_SERVER_PORT),
+                    0,
+                ),
                 None => (pod, BROKER_PORT, BROKER_GRPC_PORT),
-                Some(_) => match numbered_ports(listener, wanted.group, wanted.ordinal) {
+                Some(_) => match numbered_ports(listener, desired.group, desired.ordinal) {
                     Some(ports) => (pod, ports.main, ports.grpc),
-                    // It is being removed.
+                    // The listener has no ports for a broker that is being removed.
                     None => continue,
                 },
             };
-            let Some(host) = self.host(name, !is_broker, Some(pod), port) else {
+
+            let Some(host) = self.host(service_name, !is_broker, Some(pod), port) else {
                 let missing =
                     || format!("{pod} has no address of the listener {} yet", listener.name);
-                found.missing.get_or_insert_with(missing);
-                if is_broker && self.service(name).is_some() {
-                    found.pending.insert(pod.clone());
+                addresses.missing.get_or_insert_with(missing);
+                if is_broker && self.service(service_name).is_some() {
+                    addresses.pending.insert(pod.clone());
                 }
                 continue;
             };
+
             let address = host_port(&host, port);
             if is_broker {
-                found.brokers.insert(pod.clone(), address);
-                found.grpc.insert(pod.clone(), host_port(&host, grpc));
-            } else if !servers.contains(&address) {
-                servers.push(address);
+                addresses.brokers.insert(pod.clone(), address);
+                addresses
+                    .grpc
+                    .insert(pod.clone(), host_port(&host, grpc_port));
+            } else if !name_servers.contains(&address) {
+                name_servers.push(address);
             }
         }
-        found.grpc_bootstrap = listener.grpc_bootstrap_port.and_then(|port| {
+
+        addresses.grpc_bootstrap = listener.grpc_bootstrap_port.and_then(|port| {
             let host = self.host(&names::grpc_bootstrap(&cluster.name), false, None, port)?;
             Some(host_port(&host, port))
         });
-        found.name_servers = Some(servers.join(";")).filter(|list| !list.is_empty());
-        found
+        addresses.name_servers = (!name_servers.is_empty()).then(|| name_servers.join(";"));
+        addresses
     }
 }
 
-/// The table that name servers need: for each listener, the address with which a broker registers,
-/// and the one for clients. Brokers read there where the gRPC ports are. `None`: the last one stays,
-/// see [`ListenerAddresses::pending`].
+/// Returns the address table for the name servers. For each listener, it maps the address with
+/// which a broker registers to the address for clients. Brokers also look up the gRPC addresses in
+/// this table.
+///
+/// A value of `None` keeps the previous entry. See [`ListenerAddresses::pending`].
 pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, Option<String>> {
     let mut table = BTreeMap::new();
-    for (listener, found) in &observed.listeners {
-        for (port, known) in [
-            (BROKER_PORT, &found.brokers),
-            (BROKER_GRPC_PORT, &found.grpc),
+    for (listener, addresses) in &observed.listeners {
+        for (port, address_by_pod) in [
+            (BROKER_PORT, &addresses.brokers),
+            (BROKER_GRPC_PORT, &addresses.grpc),
         ] {
-            table.extend(known.keys().chain(&found.pending).filter_map(|pod| {
-                let own = host_port(observed.broker_ips.get(pod)?, port);
-                Some((
-                    external_address_key(listener, &own),
-                    known.get(pod).cloned(),
-                ))
-            }));
+            for pod in address_by_pod.keys().chain(&addresses.pending) {
+                let Some(ip) = observed.broker_ips.get(pod) else {
+                    continue;
+                };
+                let key = external_address_key(listener, &host_port(ip, port));
+                table.insert(key, address_by_pod.get(pod).cloned());
+            }
         }
     }
     table
 }
 
-/// The name servers that can be told: pod and IP.
+/// Returns the pod and the IP of each name server that has responded to the operator, and can
+/// therefore receive the address table.
 pub fn name_servers<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
 ) -> Vec<(&'a ObservedPod, &'a str)> {
     desired_pods(cluster)
         .into_iter()
-        .filter(|wanted| wanted.component == ClusterComponent::NameServer)
-        .filter_map(|wanted| {
-            let pod = observed.pod(&wanted.pod)?;
+        .filter(|desired| desired.component == ClusterComponent::NameServer)
+        .filter_map(|desired| {
+            let pod = observed.pod(&desired.pod)?;
             pod.server.as_ref()?;
             Some((pod, pod.ip.as_deref()?))
         })
@@ -195,7 +218,8 @@ mod tests {
     #[test]
     fn each_type_and_host_has_its_addresses() {
         let own = json!([{"pod": "demo-broker-0-1", "host": "b.example.org"}]);
-        // The name servers, the second broker, and the entry for gRPC.
+        // Each case expects the addresses of the name servers, of the second broker, and of the
+        // gRPC bootstrap Service.
         for (listener, expected) in [
             (
                 json!({"type": "NodePort", "firstPort": 30000}),

@@ -1,18 +1,18 @@
 //! The names of all objects, derived from the cluster's name.
 
-/// Name of the sidecar.
+/// Name of the backup sidecar.
 pub const BACKUP: &str = "backup";
-/// Name of the init container and of its volume.
+/// Name of the init container that restores a backup, and of its ConfigMap volume.
 pub const RESTORE: &str = "restore";
-/// The volume with the Secret of the sidecar.
+/// The volume with the backup sidecar's Secret.
 pub(crate) const BACKUP_SECRET_VOLUME: &str = "rocketmq-backup-s3";
-/// The volume with the Secret of the init container.
+/// The volume with the Secret of the init container that restores a backup.
 pub(crate) const RESTORE_SECRET_VOLUME: &str = "rocketmq-restore-s3";
 /// The volume into which a drill restores.
 pub(crate) const DRILL_VOLUME: &str = "rocketmq-drill";
 /// The volume with the certificates.
 pub(crate) const TLS_VOLUME: &str = "rocketmq-tls";
-/// The volume with a second CA, while a cluster moves from one to the other.
+/// The volume with a second CA, while a cluster switches from one CA to another.
 pub(crate) const EXTRA_CA_VOLUME: &str = "rocketmq-extra-ca";
 /// The names of all volumes with certificates.
 pub const TLS_VOLUMES: [&str; 2] = [TLS_VOLUME, EXTRA_CA_VOLUME];
@@ -55,9 +55,13 @@ pub fn grpc_bootstrap(cluster: &str) -> String {
 
 /// The number of the broker group to which a pod belongs, or `None` for a name server.
 pub fn group_of(pod: &str) -> Option<i32> {
-    let (of_group, _ordinal) = pod.rsplit_once('-')?;
-    let (owner, group) = of_group.rsplit_once('-')?;
-    owner.ends_with("-broker").then(|| group.parse().ok())?
+    let (stateful_set, _ordinal) = pod.rsplit_once('-')?;
+    let (prefix, group) = stateful_set.rsplit_once('-')?;
+    if prefix.ends_with("-broker") {
+        group.parse().ok()
+    } else {
+        None
+    }
 }
 
 /// Whether a pod belongs to this StatefulSet.
@@ -96,7 +100,7 @@ pub fn console(cluster: &str) -> String {
     format!("{cluster}-console")
 }
 
-/// Name of a pod that checks an image. `hash` is that of its content.
+/// Name of a pod that checks an image. `hash` is the hash of the pod's content.
 pub(crate) fn image_check(cluster: &str, hash: &str) -> String {
     format!("{cluster}-check-{hash:.10}")
 }
@@ -111,43 +115,44 @@ pub fn network_policy(cluster: &str) -> String {
     format!("{cluster}-rocketmq")
 }
 
-/// Name of the ConfigMap for brokers that begin with a backup.
+/// Name of the ConfigMap that controls the restore of brokers from a backup.
 pub fn restore_config_map(cluster: &str) -> String {
     format!("{cluster}-rocketmq-restored")
 }
 
-/// Name of the ConfigMap with what the operator records about topics, consumer groups and users.
+/// Name of the ConfigMap with the operator's records of topics, consumer groups and users.
 pub fn metadata_record(cluster: &str) -> String {
     format!("{cluster}-rocketmq-topics")
 }
 
-/// Name of the Secret with the first user.
+/// Name of the Secret with the initial admin user.
 pub fn admin_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-admin")
 }
 
-/// Name of the user of brokers, console and operator. `number` is the generation of its password.
-pub fn internal_username(number: i32) -> String {
+/// Name of the internal user, which brokers, the console and the operator use. `generation` is the
+/// generation of its password.
+pub fn internal_username(generation: i32) -> String {
     const INTERNAL: &str = "rocketcluster";
-    match number {
+    match generation {
         1 => INTERNAL.to_owned(),
-        _ => format!("{INTERNAL}-{number}"),
+        _ => format!("{INTERNAL}-{generation}"),
     }
 }
 
-/// Ends the name of a Secret with the first password of the brokers.
+/// The suffix of the name of the Secret that holds the internal user's first password.
 const INTERNAL: &str = "-rocketmq-internal";
 
-/// Name of the Secret with the user of brokers, console and operator. `number` is the generation
-/// of its password.
-pub fn internal_secret(cluster: &str, number: i32) -> String {
-    match number {
+/// Name of the Secret with the credentials of the internal user. `generation` is the generation of
+/// its password.
+pub fn internal_secret(cluster: &str, generation: i32) -> String {
+    match generation {
         1 => format!("{cluster}{INTERNAL}"),
-        _ => format!("{cluster}{INTERNAL}-{number}"),
+        _ => format!("{cluster}{INTERNAL}-{generation}"),
     }
 }
 
-/// The number for which [`internal_secret`] has made this name.
+/// Returns the password generation in a name that [`internal_secret`] has built.
 pub(crate) fn internal_secret_number(internal_secret: &str) -> Option<i32> {
     match internal_secret.rsplit_once(INTERNAL)?.1 {
         "" => Some(1),
@@ -155,35 +160,38 @@ pub(crate) fn internal_secret_number(internal_secret: &str) -> Option<i32> {
     }
 }
 
-/// Name of the Secret of a RocketUser, if it names none.
+/// Default name of a RocketUser's binding Secret.
 pub fn user_secret(object: &str) -> String {
     format!("{object}-rocketmq-user")
 }
 
-/// Name of the Secret with the servers' certificate, if the user names none.
+/// Default name of the Secret with the servers' certificate.
 pub fn tls_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-tls")
 }
 
-/// Name of the Secret with the authority that signs the servers' certificate.
+/// Name of the Secret with the CA that signs the servers' certificate.
 pub fn ca_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-ca")
 }
 
-/// Name of the Service of a listener that leads to the same pods as this one.
+/// Name of the listener's Service that selects the same pods as the internal `service`.
 pub fn listener_service(service: &str, listener: &str) -> String {
     format!("{service}-{listener}")
 }
 
 /// `brokerName` of a group, from `spec.broker.names` and `spec.broker.namePrefix`.
-pub(crate) fn group_name(listed: &[String], prefix: &str, group: i32) -> String {
-    let listed = usize::try_from(group).ok().and_then(|at| listed.get(at));
-    listed
+pub(crate) fn group_name(names: &[String], prefix: &str, group: i32) -> String {
+    let listed_name = usize::try_from(group)
+        .ok()
+        .and_then(|index| names.get(index));
+    listed_name
         .cloned()
         .unwrap_or_else(|| broker_name(prefix, group))
 }
 
-/// `brokerName` of a group that is not in `spec.broker.names`. Use `ValidatedBrokerSpec::name`.
+/// `brokerName` of a group that is not in `spec.broker.names`. To get the name of any group, use
+/// `ValidatedBrokerSpec::name`.
 pub fn broker_name(prefix: &str, group: i32) -> String {
     format!("{prefix}-{group}")
 }

@@ -1,12 +1,13 @@
-//! Decides what may be done now, and says why everything else must wait.
+//! Decides which changes may be made to a cluster now, and explains why the others must wait.
 //!
 //! Each reconcile makes a new plan from what it observes, and from the [`record`](crate::record)
-//! of the last one.
-//! A plan has all objects to apply. Invariant: it restarts at most **one** pod of a group, and the
-//! next ones only when all pods are ready and registered again. Clusters with four groups or more
-//! restart brokers of several groups together. A change that is refused becomes a
-//! [`RejectedSpecChange`], whose message appears in a condition and an event. Every disruptive step
-//! has passed the rules in `gate`.
+//! that the previous plan left. A plan contains all objects to apply. A change that is refused
+//! becomes a [`RejectedSpecChange`], whose message appears in a condition and an event. Every
+//! disruptive step has passed the rules in `gate`.
+//!
+//! Invariant: a plan restarts at most **one** pod of a group, and the next pods restart only when
+//! all pods are ready and registered again. Clusters with four groups or more restart brokers of
+//! several groups together.
 
 mod dynamic_config;
 mod failover;
@@ -66,7 +67,7 @@ use crate::names;
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::{ValidatedClusterSpec, size_bytes};
 
-/// A step that affects the availability of a group. A plan has one at most.
+/// A step that affects the availability of a broker group. A plan has at most one such step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DisruptivePlanStep {
     /// Restart one pod, or one broker each of several groups.
@@ -95,7 +96,7 @@ impl ReconcilePlan {
         }
     }
 
-    /// Nothing is being changed, and nothing is waited for.
+    /// Whether the plan has no change in progress and waits for nothing.
     pub fn is_converged(&self) -> bool {
         self.outdated.is_empty()
             && self.waiting.is_empty()
@@ -105,46 +106,49 @@ impl ReconcilePlan {
     }
 }
 
-/// What may be done now.
+/// The actions that one reconcile may take, and the reasons why other changes must wait.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReconcilePlan {
-    /// The cluster to carry out: the requested one without the refused changes.
+    /// The spec to apply: the requested spec without the refused changes.
     pub cluster: ValidatedClusterSpec,
     /// All objects, to be applied in this order. All other objects of the cluster are to be
     /// deleted.
     pub objects: DesiredKubeObjects,
     /// The pods that check new images or settings. All other such pods are to be deleted.
     pub image_checks: Vec<Pod>,
-    /// The objects record something new.
+    /// Whether the records in `objects` differ from the observed records.
     pub changes_record: bool,
+    /// The disruptive step to take now, if any.
     pub disruption: Option<DisruptivePlanStep>,
     /// All pods with old settings, in the order in which they will restart.
     pub outdated: Vec<OutdatedPod>,
-    /// What the next step is waiting for.
+    /// The conditions that the next steps are waiting for.
     pub waiting: Waits,
     pub refusals: Vec<RejectedSpecChange>,
-    /// Keys to set in running brokers.
+    /// Config keys to set in running brokers.
     pub configure: Vec<BrokerConfigUpdate>,
     /// StatefulSets whose volumes should be larger.
     pub grow: Vec<VolumeExpansion>,
-    /// Claims whose owners or notes have to change.
+    /// Volume claims whose owners or annotations have to change.
     pub claim_updates: Vec<ClaimUpdate>,
     /// Steps that add or remove broker groups.
     pub scaling: ScalingPlan,
     /// Steps that take broker groups over from Apache RocketMQ.
     pub migration: migration::MigrationPlan,
-    /// What this version of the operator would change, if it is not the cluster's turn.
+    /// The update that this version of the operator would roll out, if the cluster still waits for
+    /// its turn.
     pub update: Option<PendingUpgrade>,
-    /// The cluster takes over what this version of the operator changes.
+    /// Whether it is the cluster's turn to receive the changes of this version of the operator.
     pub takes_update: bool,
-    /// Nothing may be changed, because the requested cluster cannot be made from the existing one.
+    /// Whether all changes are on hold, because the existing cluster cannot be turned into the
+    /// requested one.
     pub held: bool,
 }
 
 /// A change of the members of a group that elects its master, or of their roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedMembershipStep {
-    /// `brokerName`.
+    /// The `brokerName` of the group.
     pub group: String,
     /// The pod that gets the request: the leader of a dledger group, or a name server.
     pub leader: String,
@@ -160,9 +164,9 @@ pub enum PlannedMembershipChange {
     Add { id: String, address: String },
     /// The member is removed.
     Remove { id: String },
-    /// The controller makes this member, which runs in this pod, the master.
+    /// The controller elects the member with this id, which runs in this pod, as master.
     Promote { id: u64, pod: String },
-    /// The controller forgets the group.
+    /// The controller deletes its state of the group.
     Forget,
 }
 
@@ -170,16 +174,18 @@ impl std::fmt::Display for PlannedMembershipChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Transfer { to } => write!(f, "hands over to {to}"),
-            Self::Add { id, .. } => write!(f, "takes {id} in"),
-            Self::Remove { id } => write!(f, "lets {id} go"),
+            Self::Add { id, .. } => write!(f, "adds the member {id}"),
+            Self::Remove { id } => write!(f, "removes the member {id}"),
             Self::Promote { pod, .. } => write!(f, "hands over to {pod}"),
             Self::Forget => f.write_str("is forgotten by the controller"),
         }
     }
 }
 
-/// A StatefulSet whose volumes should be larger, or of another class. Its claim templates cannot be
-/// changed, so it is made again when all volumes have grown; its pods keep running.
+/// A StatefulSet that needs larger volumes, or volumes of another storage class.
+///
+/// Claim templates are immutable, so the StatefulSet is recreated once all volumes have grown. Its
+/// pods keep running.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeExpansion {
     pub stateful_set: String,
@@ -188,13 +194,13 @@ pub struct VolumeExpansion {
     pub to: String,
     /// The new claim templates.
     pub claims: Vec<PersistentVolumeClaim>,
-    /// They have another storage class.
+    /// Whether the new claim templates have another storage class.
     pub changes_class: bool,
     /// The pods whose volumes need not grow, because they are replaced.
     pub replaced: BTreeSet<String>,
 }
 
-/// Keys to set in one running broker.
+/// Config keys to set in one running broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerConfigUpdate {
     pub pod: String,
@@ -205,15 +211,18 @@ pub struct BrokerConfigUpdate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodRestart {
     pub pod: String,
-    /// The pod is ready, so it is evicted, not deleted. Eviction respects the PodDisruptionBudget,
-    /// so a node drain at the same time cannot take a second pod of the group. A pod that is not
-    /// ready is deleted: it serves no client, and Kubernetes might refuse its eviction for ever.
+    /// Whether the pod is evicted rather than deleted.
+    ///
+    /// A ready pod is evicted. Eviction respects the PodDisruptionBudget, so a concurrent node
+    /// drain cannot take a second pod of the group. A pod that is not ready is deleted: it serves
+    /// no client, and Kubernetes might refuse its eviction forever.
     pub evict: bool,
-    /// Only the pod with this uid is removed, not one that has replaced it meanwhile.
+    /// The uid of the pod to remove. It protects a newer pod of the same name.
     pub uid: String,
     pub why: String,
-    /// The StatefulSet and its revision on which the decision was based.
+    /// The StatefulSet of the pod.
     pub stateful_set: String,
+    /// The revision of the StatefulSet on which the decision was based.
     pub revision: String,
 }
 
@@ -234,11 +243,13 @@ pub struct DesiredPod {
     pub ordinal: i32,
 }
 
-/// Every pod of a cluster, in the order of a rolling restart as far as the ordinals determine it.
+/// Returns every pod that a cluster should have, in the order of a rolling restart as far as the
+/// ordinals determine that order.
 pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
     if cluster.hibernated {
         return Vec::new();
     }
+
     let mut pods: Vec<DesiredPod> = (0..cluster.name_server.replicas)
         .rev()
         .map(|ordinal| DesiredPod {
@@ -249,6 +260,7 @@ pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
             ordinal,
         })
         .collect();
+
     for group in cluster.broker.group_numbers() {
         pods.extend(
             (0..cluster.broker.replicas(group))
@@ -262,64 +274,64 @@ pub fn desired_pods(cluster: &ValidatedClusterSpec) -> Vec<DesiredPod> {
                 }),
         );
     }
+
     pods
 }
 
-/// Whether this pod is a broker that its group is about to lose. It needs no restart, and others
-/// need not wait for it.
+/// Whether this pod is a broker that is about to be removed from its group. Such a pod needs no
+/// restart, and other pods need not wait for it.
 fn is_surplus_member(cluster: &ValidatedClusterSpec, pod: &str) -> bool {
     names::group_of(pod).is_some()
         && names::ordinal_of(pod) >= Some(cluster.broker.replicas_per_group)
 }
 
-/// Decides what may be done now.
+/// Makes the plan for one reconcile from the requested spec and the observed state.
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
+    // Complete a copy of the spec with the progress that earlier reconciles have recorded.
     let mut cluster = cluster.clone();
-    let postponed = terminating_claims::postpone_stops(&mut cluster, observed);
+    let postponed_stop = terminating_claims::postpone_stops(&mut cluster, observed);
     cluster.broker.restored |= retention::resumes_all_groups(&cluster, observed);
     let pools = pools::recall(&mut cluster, observed);
     let mut guard = rollback::RolloutGuard::recall(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
-    let mut refusals: Vec<RejectedSpecChange> = reject_dledger_switch(&cluster, observed)
-        .into_iter()
-        .collect();
+
+    // Only these two refusals put the whole cluster on hold. Later ones affect a single change.
+    let mut refusals = Vec::from_iter(reject_dledger_switch(&cluster, observed));
     refusals.extend(migration::recall(&mut cluster, observed));
     let held = !refusals.is_empty();
+    let may_act = !cluster.paused && !held;
+    let may_scale = may_act && !cluster.hibernated;
+
     refusals.extend(failover::recall(&mut cluster, observed));
     refusals.extend(pools.refusal);
-    let acts = !cluster.paused && !held;
-    let may_scale = acts && !cluster.hibernated;
+
+    // Decide which groups exist for now, and how many brokers each of them has.
     let scaling = scaling::scale(&mut cluster, observed, may_scale);
     let migration = migration::advance(&mut cluster, observed, may_scale, &mut refusals);
-    let staged = if held {
+    let resize = if held {
         resize::BrokerGroupResizePlan::default()
-    } else if cluster.hibernated {
-        hibernate::keep_sizes(&mut cluster, observed);
-        resize::BrokerGroupResizePlan {
-            waiting: observed
-                .pods
-                .first()
-                .map(|pod| format!("{} is being stopped", pod.name)),
-            ..resize::BrokerGroupResizePlan::default()
-        }
     } else {
-        resize::plan_resize(&mut cluster, observed)
+        plan_group_sizes(&mut cluster, observed)
     };
-    refusals.extend(staged.refusals);
+    refusals.extend(resize.refusals);
     refusals.extend(reject_unknown_fence(&cluster));
-    let images = if acts {
+
+    // Failover is not turned on or off while a new image is being checked.
+    let images = if may_act {
         image_check::decide(&cluster, observed, |image| guard.is_good(image))
     } else {
         image_check::ImageCheckPlan::default()
     };
     cluster.rollout.image_check.clone_from(&images.waiting);
-    let rollout = if may_scale && images.waiting.is_none() {
+    let failover_rollout = if may_scale && images.waiting.is_none() {
         failover::advance(&mut cluster, observed)
     } else {
         failover::FailoverRolloutPlan::default()
     };
-    let (mut objects, update) = update::build_effective(&cluster, observed);
-    let update = update.or_else(|| guard.pending_update(&cluster));
+
+    // `cluster` is final from here on, so the objects can be built.
+    let (mut objects, waiting_update) = update::build_effective(&cluster, observed);
+    let update = waiting_update.or_else(|| guard.pending_update(&cluster));
     images.hold_templates(observed, &mut objects);
     update::pin_console(&cluster, &mut objects);
     refusals.extend(images.refusal);
@@ -333,6 +345,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
             .map_or(is_surplus, |pod| !pod.ready && (pod.ignored || is_surplus))
     });
     scaling::lost::record(&cluster, observed, &mut objects);
+
+    // Decide which volumes are kept, and which ones grow.
     let last_good = guard.last_good_versions();
     let claim_updates = retention::apply(
         &cluster,
@@ -342,84 +356,83 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         &mut objects,
     );
     let grow = keep_claims(&cluster, &mut objects, observed, &mut refusals);
-    refusals.extend(
-        observed
-            .unusable_tls_secret
-            .iter()
-            .map(|why| RejectedSpecChange {
-                reason: RefusalReason::SecretNotUsable,
-                message: why.clone(),
-            }),
-    );
+
+    if let Some(why) = &observed.unusable_tls_secret {
+        refusals.push(RejectedSpecChange {
+            reason: RefusalReason::SecretNotUsable,
+            message: why.clone(),
+        });
+    }
+
+    // Compare the running servers with the objects: some need new values, and some a restart.
     let mut configure = dynamic_config::configure(&cluster, &mut objects, observed);
     let roll = plan_rolling_restart(&cluster, &objects, observed);
-    let unfenced = dynamic_config::hold_fences(&cluster, observed, &roll.restarts, &mut configure);
+    assert_one_restart_per_group(&roll.restarts);
+    let fence_wait =
+        dynamic_config::hold_fences(&cluster, observed, &roll.restarts, &mut configure);
+
+    // The guard makes the last change to the records, so they are written after it.
     if may_scale {
         refusals.extend(guard.review(&cluster, observed, &objects, &roll));
     }
     let start_checks = guard.finish(&cluster, &roll, &mut objects);
     objects.write_records();
-    let resizes = if staged.step.is_some() || !cluster.broker.staged.is_empty() {
+
+    // A rebuild waits until all other changes have finished.
+    let ongoing_change = if resize.step.is_some() || !cluster.broker.staged.is_empty() {
         Some("the size of broker groups is changing")
-    } else if rollout.waiting.is_some() {
+    } else if failover_rollout.waiting.is_some() {
         Some("failover is being turned on or off")
     } else if !scaling.is_converged() {
         Some("broker groups are being added or removed")
     } else {
         (!grow.is_empty()).then_some("volumes are growing")
     };
-    let rebuilds = if acts {
-        rebuild::decide(&cluster, observed, &roll, resizes)
+    let rebuilds = if may_act {
+        rebuild::decide(&cluster, observed, &roll, ongoing_change)
     } else {
         rebuild::ReplicaRebuildPlan::default()
     };
     refusals.extend(rebuilds.refusals);
-    // First, so that their commands are not cut off.
-    let claims = terminating_claims::protect(&cluster, observed, &roll.outdated, &mut objects);
-    let refusals = [claims, refusals].concat();
-    let restarts = roll.restarts;
-    debug_assert!(
-        restarts.iter().all(|a| restarts
-            .iter()
-            .all(|b| a == b || a.stateful_set != b.stateful_set)),
-        "one pod of a group restarts at a time: {restarts:?}"
-    );
-    let promotion = migration::promotion(&cluster, observed, &roll.outdated);
-    let restart = |pods: Vec<_>| (!pods.is_empty()).then_some(DisruptivePlanStep::Restart(pods));
-    let change = |step: Option<_>| step.map(DisruptivePlanStep::ChangeMembers);
+
+    // Refusals about claims come first, so that the commands in their messages survive when the
+    // status message is truncated.
+    let claim_refusals =
+        terminating_claims::protect(&cluster, observed, &roll.outdated, &mut objects);
+
+    let disruption = if may_act {
+        let membership_step = resize.step.or(failover_rollout.step);
+        choose_disruption(&cluster, observed, &roll, membership_step, rebuilds.next)
+    } else {
+        None
+    };
+
     let mut waiting = Waits::from_iter([
         (WaitReason::Migration, migration.waiting.clone()),
-        (WaitReason::ClaimTerminating, postponed),
-        (WaitReason::Resize, staged.waiting),
+        (WaitReason::ClaimTerminating, postponed_stop),
+        (WaitReason::Resize, resize.waiting),
         (WaitReason::ImageCheck, images.waiting),
         (WaitReason::SendCheck, send_check::waiting(&cluster)),
-        (WaitReason::Failover, rollout.waiting),
+        (WaitReason::Failover, failover_rollout.waiting),
         (WaitReason::StorageClass, pools.waiting),
         (WaitReason::ScaleOut, scaling.waiting.clone()),
-        (WaitReason::Fence, unfenced),
+        (WaitReason::Fence, fence_wait),
         (WaitReason::Secret, observed.unusable_tls_secret.clone()),
     ]);
     waiting.merge(roll.waiting);
+
     let plan = ReconcilePlan {
-        disruption: restart(failover::mode_restarts(&cluster, observed))
-            .or(restart(Vec::from_iter(promotion)))
-            .or(change(staged.step.or(rollout.step)))
-            .or(rebuilds.next.map(DisruptivePlanStep::Rebuild))
-            .or_else(|| pools::replacement(&cluster, observed, &restarts))
-            .or_else(|| change(failover::switchover_before(&cluster, observed, &restarts)))
-            .or(restart(restarts))
-            .or_else(|| change(failover::forget_unused(&cluster, observed)))
-            .filter(|_| acts),
+        disruption,
         outdated: roll.outdated,
         waiting,
-        configure: if acts { configure } else { Vec::new() },
+        configure: if may_act { configure } else { Vec::new() },
         grow,
-        claim_updates: if acts { claim_updates } else { Vec::new() },
+        claim_updates: if may_act { claim_updates } else { Vec::new() },
         image_checks: [images.pods, start_checks].concat(),
-        changes_record: acts && objects.records != observed.records,
+        changes_record: may_act && objects.records != observed.records,
         cluster,
         objects,
-        refusals,
+        refusals: [claim_refusals, refusals].concat(),
         scaling,
         migration,
         update,
@@ -433,67 +446,149 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     plan
 }
 
-/// Several modules choose pods to stop, and each of them has to ask the gate.
+/// Decides how many brokers each group has for now, and stores the sizes in `cluster`. The groups
+/// of a hibernated cluster keep their sizes.
+fn plan_group_sizes(
+    cluster: &mut ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> resize::BrokerGroupResizePlan {
+    if !cluster.hibernated {
+        return resize::plan_resize(cluster, observed);
+    }
+
+    hibernate::keep_sizes(cluster, observed);
+    let remaining_pod = observed.pods.first();
+    resize::BrokerGroupResizePlan {
+        waiting: remaining_pod.map(|pod| format!("{} is being stopped", pod.name)),
+        ..resize::BrokerGroupResizePlan::default()
+    }
+}
+
+/// Chooses the single disruptive step of a plan. The candidates are tried in order of priority.
+fn choose_disruption(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    roll: &RollingRestartPlan,
+    membership_step: Option<PlannedMembershipStep>,
+    rebuild: Option<PodRestart>,
+) -> Option<DisruptivePlanStep> {
+    // A group may have no master until these restarts have happened.
+    let mode_restarts = failover::mode_restarts(cluster, observed);
+    if !mode_restarts.is_empty() {
+        return Some(DisruptivePlanStep::Restart(mode_restarts));
+    }
+    if let Some(restart) = migration::promotion(cluster, observed, &roll.outdated) {
+        return Some(DisruptivePlanStep::Restart(vec![restart]));
+    }
+
+    if let Some(step) = membership_step {
+        return Some(DisruptivePlanStep::ChangeMembers(step));
+    }
+    if let Some(restart) = rebuild {
+        return Some(DisruptivePlanStep::Rebuild(restart));
+    }
+
+    // The next restart of a rolling restart may turn into a volume replacement, or may need a
+    // switchover first.
+    if let Some(step) = pools::replacement(cluster, observed, &roll.restarts) {
+        return Some(step);
+    }
+    if let Some(step) = failover::switchover_before(cluster, observed, &roll.restarts) {
+        return Some(DisruptivePlanStep::ChangeMembers(step));
+    }
+    if !roll.restarts.is_empty() {
+        return Some(DisruptivePlanStep::Restart(roll.restarts.clone()));
+    }
+
+    failover::forget_unused(cluster, observed).map(DisruptivePlanStep::ChangeMembers)
+}
+
+/// Asserts in debug builds that no two pods of the same StatefulSet restart together.
+fn assert_one_restart_per_group(restarts: &[PodRestart]) {
+    debug_assert!(
+        restarts.iter().all(|a| restarts
+            .iter()
+            .all(|b| a == b || a.stateful_set != b.stateful_set)),
+        "one pod of a group restarts at a time: {restarts:?}"
+    );
+}
+
+/// Asserts in debug builds that the pods which a plan stops take neither a needed volume nor a
+/// majority with them. Several modules choose pods to stop, and this catches one that forgets to
+/// ask the gate.
 fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
-    let (stops, rebuilds) = match &plan.disruption {
+    let (stops, is_rebuild) = match &plan.disruption {
         Some(DisruptivePlanStep::Rebuild(pod)) => (std::slice::from_ref(pod), true),
         _ => (plan.restarts(), false),
     };
+
     for pod in stops.iter().filter_map(|stop| observed.pod(&stop.pod)) {
         let name = &pod.name;
-        let place = names::group_of(name).zip(names::ordinal_of(name));
-        let has_no_volume = pod.is_stranded() || observed.has_unbound_claim(name);
-        let Some((group, ordinal)) = place.filter(|_| !(rebuilds && has_no_volume)) else {
+        let Some((group_number, ordinal)) = names::group_of(name).zip(names::ordinal_of(name))
+        else {
             continue;
         };
-        let group = ObservedBrokerGroup::observe(&plan.cluster, observed, group);
-        let others = Vec::from_iter(group.brokers.iter().filter(|b| b.ordinal != ordinal));
-        let has_copies = observed.is_truncated_copy(&plan.cluster, name)
-            || !others.is_empty() && others.iter().all(|b| b.in_sync == Some(true));
-        let loses_volume = rebuilds || observed.claim_holder(name).is_some();
+        let has_no_volume = pod.is_stranded() || observed.has_unbound_claim(name);
+        if is_rebuild && has_no_volume {
+            continue;
+        }
+
+        let group = ObservedBrokerGroup::observe(&plan.cluster, observed, group_number);
+        let peers = Vec::from_iter(group.brokers.iter().filter(|b| b.ordinal != ordinal));
+        let are_peers_in_sync = !peers.is_empty() && peers.iter().all(|b| b.in_sync == Some(true));
+        let has_copies = observed.is_truncated_copy(&plan.cluster, name) || are_peers_in_sync;
+        let loses_volume = is_rebuild || observed.claim_holder(name).is_some();
         debug_assert!(has_copies || !loses_volume, "{name} loses a needed volume");
+
         let is_forced = pod.restart == Some(PodRestartUrgency::Now);
-        if let Some(raft) = group.elected.filter(|_| !is_forced) {
-            let (left, needed) = raft.quorum_without(&names::member_id(ordinal));
-            let keeps_majority = left >= needed.min(raft.active.len());
+        if !is_forced && let Some(raft) = &group.elected {
+            let (remaining, quorum) = raft.quorum_without(&names::member_id(ordinal));
+            let keeps_majority = remaining >= quorum.min(raft.active.len());
             debug_assert!(keeps_majority, "the majority needs {name}");
         }
     }
 }
 
-/// Refuses a change to or from dledger, because the log formats differ. The API server refuses it,
-/// too, unless an old definition is installed.
+/// Refuses a change to or from dledger, because the log formats differ. The API server also rejects
+/// this change, unless an old CRD is installed.
 fn reject_dledger_switch(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<RejectedSpecChange> {
-    let asked = replication_port(cluster.mode).0;
-    let other = observed.stateful_sets.iter().find(|set| {
-        let ports = || -> Option<bool> {
-            let labels = set.metadata.labels.as_ref()?;
-            let is_broker = labels.get(LABEL_COMPONENT)? == ClusterComponent::Broker.as_str();
-            let pod = set.spec.as_ref()?.template.spec.as_ref()?;
-            let ports = pod.containers.first()?.ports.as_ref()?;
-            let named = |name: &str| ports.iter().any(|p| p.name.as_deref() == Some(name));
-            Some(is_broker && (named("ha") || named("raft")) && !named(asked))
-        };
-        ports().unwrap_or(false)
-    })?;
+    let desired_port = replication_port(cluster.mode).0;
+    let conflicting_set = observed
+        .stateful_sets
+        .iter()
+        .find(|set| has_other_replication_port(set, desired_port) == Some(true))?;
+
+    let name = conflicting_set.metadata.name.as_deref().unwrap_or_default();
+    let relation = if cluster.mode == ClusterMode::DLedger {
+        "without"
+    } else {
+        "in mode"
+    };
     Some(RejectedSpecChange {
         reason: RefusalReason::ModeChangeRefused,
         message: format!(
-            "{} runs {} dledger: to and from dledger there is no change in place, because the log formats differ: make a second cluster and migrate",
-            other.metadata.name.as_deref().unwrap_or_default(),
-            if cluster.mode == ClusterMode::DLedger {
-                "without"
-            } else {
-                "in mode"
-            }
+            "{name} runs {relation} dledger: the mode cannot be changed to or from dledger in place, because the log formats differ; create a second cluster and migrate"
         ),
     })
 }
 
-/// A fence for a broker that the cluster does not have is a typo, or has outlived its broker.
+/// Whether a StatefulSet runs brokers whose replication port is not named `desired_port`. Returns
+/// `None` if the StatefulSet lacks the labels or ports to tell.
+fn has_other_replication_port(set: &StatefulSet, desired_port: &str) -> Option<bool> {
+    let labels = set.metadata.labels.as_ref()?;
+    let is_broker = labels.get(LABEL_COMPONENT)? == ClusterComponent::Broker.as_str();
+
+    let pod = set.spec.as_ref()?.template.spec.as_ref()?;
+    let ports = pod.containers.first()?.ports.as_ref()?;
+    let has_port = |name: &str| ports.iter().any(|port| port.name.as_deref() == Some(name));
+    Some(is_broker && (has_port("ha") || has_port("raft")) && !has_port(desired_port))
+}
+
+/// Refuses an entry of `spec.broker.fenced` that names no broker of the cluster. Such an entry is a
+/// typo, or has outlived its broker.
 fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecChange> {
     let broker = &cluster.broker;
     let exists = |pod: &str| {
@@ -503,6 +598,7 @@ fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecCh
                 && ordinal < broker.replicas(group).max(broker.replicas_per_group)
         })
     };
+
     let pod = broker.fenced.iter().find(|pod| !exists(pod))?;
     Some(RejectedSpecChange {
         reason: RefusalReason::UnknownBroker,
@@ -510,89 +606,107 @@ fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecCh
     })
 }
 
-/// Keeps the volume claims of existing StatefulSets, because they cannot be changed. If the spec
-/// asks for larger volumes, or a pool for another class, the result says so.
+/// Keeps the claim templates of existing StatefulSets, because the templates are immutable.
+///
+/// Returns the StatefulSets for which the spec asks for larger volumes or another storage class.
+/// A request for smaller volumes is added to `refusals`.
 fn keep_claims(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
     observed: &ObservedCluster,
     refusals: &mut Vec<RejectedSpecChange>,
 ) -> Vec<VolumeExpansion> {
-    let mut grow = Vec::new();
+    let replaced = &cluster.broker.replaced_volumes;
+    let mut expansions = Vec::new();
     for set in &mut objects.stateful_sets {
         let Some(name) = set.metadata.name.clone() else {
             continue;
         };
-        let replaced = &cluster.broker.replaced_volumes;
+
         // A claim can grow only when it is bound.
-        let staying = observed
+        let smallest_claim_size = observed
             .claims_of(&name)
-            .filter(|(pod, claim)| !replaced.contains(*pod) && claim.volume.is_some());
-        let smallest = staying
+            .filter(|(pod, claim)| !replaced.contains(*pod) && claim.volume.is_some())
             .map(|(_, claim)| &claim.size)
             .min_by_key(|size| size_bytes(size));
-        let is_broker = name != names::name_server(&cluster.name);
-        let Some(live) = observed.stateful_set(&name) else {
-            // Volumes that were kept grow like any others, and the status has their real size.
-            let claims = set
-                .spec
-                .iter_mut()
-                .flat_map(|s| &mut s.volume_claim_templates);
-            for claim in claims.flatten() {
-                let size = smaller(requested_size(claim), smallest);
-                let resources = claim.spec.as_mut().and_then(|spec| spec.resources.as_mut());
-                if let (Some(resources), Some(size)) = (resources, size) {
-                    resources.requests = Some([("storage".to_owned(), Quantity(size))].into());
-                }
-            }
+        let Some(live_set) = observed.stateful_set(&name) else {
+            // The new StatefulSet starts with the size of its retained volumes. They then grow like
+            // any others, and the status shows their real size.
+            limit_claim_sizes(set, smallest_claim_size);
             continue;
         };
-        let claims = live.spec.as_ref();
-        let Some(there) = claims.and_then(|spec| spec.volume_claim_templates.clone()) else {
+
+        let live_spec = live_set.spec.as_ref();
+        let Some(mut live_claims) = live_spec.and_then(|spec| spec.volume_claim_templates.clone())
+        else {
             continue;
         };
         let Some(spec) = &mut set.spec else { continue };
-        let asked = spec.volume_claim_templates.take().unwrap_or_default();
-        if let (Some(to), Some(from)) = (claim_size(&asked), claim_size(&there)) {
-            let bytes = size_bytes(&to);
-            let now = size_bytes(&from);
-            let least = smaller(Some(from.clone()), smallest).unwrap_or_default();
-            let changes_class = is_broker && claim_class(&asked) != claim_class(&there);
-            if changes_class || bytes >= now && bytes > size_bytes(&least) {
-                grow.push(VolumeExpansion {
-                    uid: live.metadata.uid.clone().unwrap_or_default(),
+        let desired_claims = spec.volume_claim_templates.take().unwrap_or_default();
+
+        if let (Some(to), Some(from)) = (claim_size(&desired_claims), claim_size(&live_claims)) {
+            let actual_size =
+                smaller_size(Some(from.clone()), smallest_claim_size).unwrap_or_default();
+            let shrinks = size_bytes(&to) < size_bytes(&from);
+            let grows = !shrinks && size_bytes(&to) > size_bytes(&actual_size);
+            let is_broker = name != names::name_server(&cluster.name);
+            let changes_class =
+                is_broker && claim_class(&desired_claims) != claim_class(&live_claims);
+
+            if changes_class || grows {
+                expansions.push(VolumeExpansion {
+                    uid: live_set.metadata.uid.clone().unwrap_or_default(),
                     stateful_set: name,
-                    from: least,
+                    from: actual_size,
                     to,
-                    claims: asked,
+                    claims: desired_claims,
                     changes_class,
                     replaced: replaced.clone(),
                 });
-            } else if bytes < now {
+            } else if shrinks {
                 refusals.push(RejectedSpecChange {
                     reason: RefusalReason::VolumeCannotShrink,
-                    message: format!("the volumes of {name} have {from} and {to} are asked for: a volume cannot shrink; set storage.size to {from} or more"),
+                    message: format!(
+                        "the volumes of {name} have {from}, but the spec asks for {to}: a volume cannot shrink; set storage.size to {from} or more"
+                    ),
                 });
             }
         }
-        let kept = there.into_iter().map(|mut claim| {
+
+        for claim in &mut live_claims {
             claim.status = None;
-            claim
-        });
-        spec.volume_claim_templates = Some(kept.collect());
+        }
+        spec.volume_claim_templates = Some(live_claims);
     }
-    grow
+    expansions
 }
 
-fn smaller(size: Option<String>, other: Option<&String>) -> Option<String> {
-    let both = size.into_iter().chain(other.cloned());
-    both.min_by_key(|size| size_bytes(size))
+/// Lowers the size in each claim template of a StatefulSet to `limit`, if there is a limit.
+fn limit_claim_sizes(set: &mut StatefulSet, limit: Option<&String>) {
+    let templates = set
+        .spec
+        .as_mut()
+        .and_then(|spec| spec.volume_claim_templates.as_mut());
+    for claim in templates.into_iter().flatten() {
+        let size = smaller_size(requested_size(claim), limit);
+        let resources = claim.spec.as_mut().and_then(|spec| spec.resources.as_mut());
+        if let (Some(resources), Some(size)) = (resources, size) {
+            resources.requests = Some([("storage".to_owned(), Quantity(size))].into());
+        }
+    }
+}
+
+/// Returns the smaller of two sizes such as `20Gi`, ignoring a size that is missing.
+fn smaller_size(size: Option<String>, other: Option<&String>) -> Option<String> {
+    let sizes = size.into_iter().chain(other.cloned());
+    sizes.min_by_key(|size| size_bytes(size))
 }
 
 /// The size in the claim templates of a StatefulSet.
 fn claim_size(claims: &[PersistentVolumeClaim]) -> Option<String> {
-    let named = |claim: &&PersistentVolumeClaim| claim.metadata.name.as_deref() == Some(CLAIM);
-    requested_size(claims.iter().find(named)?)
+    let is_data_claim =
+        |claim: &&PersistentVolumeClaim| claim.metadata.name.as_deref() == Some(CLAIM);
+    requested_size(claims.iter().find(is_data_claim)?)
 }
 
 /// The storage class in the claim templates of a StatefulSet.
@@ -622,11 +736,15 @@ pub(crate) fn volume_size(
 pub fn target_revision(set: Option<&StatefulSet>) -> Option<String> {
     let set = set?;
     let status = set.status.as_ref()?;
-    let seen = status.observed_generation.unwrap_or(0) >= set.metadata.generation.unwrap_or(0);
-    seen.then(|| status.update_revision.clone()).flatten()
+    let is_processed =
+        status.observed_generation.unwrap_or(0) >= set.metadata.generation.unwrap_or(0);
+    is_processed
+        .then(|| status.update_revision.clone())
+        .flatten()
 }
 
-/// The message while the pods of a changed StatefulSet cannot be compared yet.
+/// The status message to show until Kubernetes has processed a change of a StatefulSet. Its pods
+/// cannot be compared with the new revision before that.
 pub fn revision_pending_message(stateful_set: &str) -> String {
     format!("Kubernetes has not seen the last change of {stateful_set}")
 }
@@ -635,7 +753,7 @@ pub fn revision_pending_message(stateful_set: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnhealthyPod {
     pub availability: PodAvailability,
-    /// A sentence.
+    /// A sentence for the status that names the pod and its problem.
     pub why: String,
 }
 
@@ -644,15 +762,17 @@ pub struct UnhealthyPod {
 pub enum PodAvailability {
     /// The pod does not exist, or it is stopping.
     Away,
-    /// It is not ready, or clients cannot reach it, so it takes no sends.
+    /// The pod is not ready, or clients cannot reach it, so it accepts no messages.
     Nothing,
-    /// It follows its master and is behind, so nobody depends on it.
+    /// The pod follows its master but lags behind, so nothing depends on it.
     Behind,
-    /// It is ready, so it may serve clients, but a response or a registration is missing.
+    /// The pod is ready, so it may serve clients, but it does not respond to the operator or is not
+    /// registered.
     Unknown,
 }
 
 impl PodAvailability {
+    /// Returns the error for a pod that has this availability for the reason `why`.
     fn because<T>(self, why: impl Into<String>) -> Result<T, UnhealthyPod> {
         Err(UnhealthyPod {
             availability: self,
@@ -661,75 +781,93 @@ impl PodAvailability {
     }
 }
 
-/// Whether a pod exists and is healthy.
+/// Checks that a pod exists and is healthy. If `group` is given, a broker must also be in sync with
+/// that group.
 pub fn check_healthy(
     observed: &ObservedCluster,
-    wanted: &DesiredPod,
+    desired: &DesiredPod,
     group: Option<&ObservedBrokerGroup>,
 ) -> Result<(), UnhealthyPod> {
-    let name = &wanted.pod;
-    let message = observed.events.get(name);
-    let with = |sentence: String, message: Option<&String>| match message {
-        Some(message) => format!("{sentence}: {message}"),
+    let name = &desired.pod;
+    let event = observed.events.get(name);
+    let with_detail = |sentence: String, detail: Option<&String>| match detail {
+        Some(detail) => format!("{sentence}: {detail}"),
         None => sentence,
     };
+
+    // First check what Kubernetes reports about the pod.
     let Some(pod) = observed.pod(name) else {
-        return PodAvailability::Away.because(with(format!("{name} is being created"), message));
+        return PodAvailability::Away
+            .because(with_detail(format!("{name} is being created"), event));
     };
     if pod.terminating {
         let sentence = format!("{name} is being replaced");
-        return PodAvailability::Away.because(with(sentence, pod.trouble.as_ref()));
+        return PodAvailability::Away.because(with_detail(sentence, pod.trouble.as_ref()));
     }
     if let Some(trouble) = &pod.trouble {
-        return PodAvailability::Nothing.because(with(format!("{name}: {trouble}"), message));
+        return PodAvailability::Nothing.because(with_detail(format!("{name}: {trouble}"), event));
     }
     if !pod.ready {
         let not_ready = pod.server.as_ref().and_then(|s| s.not_ready.as_ref());
-        return PodAvailability::Nothing
-            .because(with(format!("{name} is not ready"), not_ready.or(message)));
+        return PodAvailability::Nothing.because(with_detail(
+            format!("{name} is not ready"),
+            not_ready.or(event),
+        ));
     }
+
+    // Then check what the server reports about itself.
     let Some(server) = &pod.server else {
         return PodAvailability::Unknown
             .because(format!("{name} is ready but does not answer the operator"));
     };
-    if let Some(old) = stale_address(observed, pod) {
+    if let Some(stale_ip) = stale_address(observed, pod) {
         return PodAvailability::Nothing.because(format!(
-            "{name} gives clients the address {old}, which its Service no longer has"
+            "{name} gives clients the address {stale_ip}, which its Service no longer has"
         ));
     }
-    if wanted.component == ClusterComponent::Broker && !server.registered {
+    if desired.component == ClusterComponent::Broker && !server.registered {
         return PodAvailability::Unknown.because(if observed.broker_ips.contains_key(name) {
             format!("{name} is not registered with every name server yet")
         } else {
             format!("{name} is not registered: its Service has no ClusterIP")
         });
     }
+
     match group {
-        Some(group) if group.brokers.len() > 1 => check_in_sync(wanted, &server.replication, group),
+        Some(group) if group.brokers.len() > 1 => {
+            check_in_sync(desired, &server.replication, group)
+        }
         _ => Ok(()),
     }
 }
 
-/// The IP under which a broker registers, if its Service was made again with another one. A broker
-/// looks its address up only when it starts.
+/// Returns the stale IP under which a broker registers, if its Service was recreated with another
+/// IP. A broker looks up its address only when it starts.
 fn stale_address<'a>(observed: &ObservedCluster, pod: &'a ObservedPod) -> Option<&'a String> {
-    let listed = &pod.server.as_ref().filter(|_| pod.ready)?.group_ips;
-    if listed.contains(observed.broker_ips.get(&pod.name)?) {
+    if !pod.ready {
         return None;
     }
-    listed
-        .iter()
-        .find(|ip| observed.broker_ips.values().all(|own| own != *ip))
+    let registered_ips = &pod.server.as_ref()?.group_ips;
+    if registered_ips.contains(observed.broker_ips.get(&pod.name)?) {
+        return None;
+    }
+
+    registered_ips.iter().find(|ip| {
+        observed
+            .broker_ips
+            .values()
+            .all(|service_ip| service_ip != *ip)
+    })
 }
 
-/// Whether a broker of a group with copies has what the others have.
+/// Checks that a broker of a replicated group has a role, follows its master and has caught up.
 fn check_in_sync(
-    wanted: &DesiredPod,
-    says: &ReplicationStatus,
+    desired: &DesiredPod,
+    replication: &ReplicationStatus,
     group: &ObservedBrokerGroup,
 ) -> Result<(), UnhealthyPod> {
-    let name = &wanted.pod;
-    let Some(broker) = group.broker(wanted.ordinal) else {
+    let name = &desired.pod;
+    let Some(broker) = group.broker(desired.ordinal) else {
         return Ok(());
     };
     let Some(role) = broker.role else {
@@ -739,7 +877,9 @@ fn check_in_sync(
             _ => format!("{name} does not report its state in {}", group.name),
         });
     };
-    match (role, says) {
+
+    // The broker's own report must match its role in the group.
+    match (role, replication) {
         (_, ReplicationStatus::Member(_) | ReplicationStatus::Failover(_))
         | (BrokerStatusRole::Master, ReplicationStatus::Master { .. })
         | (BrokerStatusRole::Slave, ReplicationStatus::Slave { .. }) => {}
@@ -752,6 +892,7 @@ fn check_in_sync(
                 .because(format!("{name} does not report the end of its log"));
         }
     }
+
     if broker.voter == Some(false) {
         return PodAvailability::Behind
             .because(format!("{name} does not vote in {} yet", group.name));
@@ -768,14 +909,16 @@ fn check_in_sync(
     }
 }
 
-/// Why a pod is outdated, if it is.
+/// Returns the reason why a pod needs a restart to get the planned settings, or `None` if it has
+/// them.
 fn outdated(objects: &DesiredKubeObjects, pod: &ObservedPod, revision: &str) -> Option<String> {
     if pod.revision.as_deref() != Some(revision) {
         return Some("its image or pod settings changed".to_owned());
     }
-    let running = pod.server.as_ref()?.config_hash.as_ref()?;
-    let asked = config_hash(objects.config_of(&pod.name)?.as_bytes());
-    (*running != asked).then(|| "its configuration changed".to_owned())
+
+    let running_hash = pod.server.as_ref()?.config_hash.as_ref()?;
+    let desired_hash = config_hash(objects.config_of(&pod.name)?.as_bytes());
+    (*running_hash != desired_hash).then(|| "its configuration changed".to_owned())
 }
 
 #[cfg(test)]

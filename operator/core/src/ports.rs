@@ -25,19 +25,23 @@ impl BrokerPorts {
 /// The first port of the first listener in a container.
 const FIRST_CONTAINER_PORT: i32 = 20_900;
 
-/// The ports in a container of the listener at this position. Name servers use only the main one.
-/// Positions change when listeners come and go, so Services refer to these ports by name.
+/// The container ports of the listener at this position in the list of listeners. Name servers use
+/// only the main port.
+///
+/// Positions change when listeners are added or removed, so Services refer to these ports by name.
 pub fn container_ports(position: i32) -> BrokerPorts {
     BrokerPorts::starting_at(FIRST_CONTAINER_PORT + position * PORTS_PER_BROKER)
 }
 
-/// The ports that clients use for a broker, counted from `firstPort`, which belongs to the name
-/// servers. They depend only on the broker's numbers, so they stay when a cluster grows. `None`
-/// without `firstPort`, or if `portsPerGroup` has no room for this broker.
+/// The ports that clients use for a broker. They follow `firstPort`, which belongs to the name
+/// servers, and depend only on the broker's group and ordinal, so they stay the same when a cluster
+/// grows.
+///
+/// Returns `None` without `firstPort`, or if `portsPerGroup` has no room for this broker.
 pub fn numbered_ports(listener: &ListenerSpec, group: i32, ordinal: i32) -> Option<BrokerPorts> {
-    let in_group = ordinal * PORTS_PER_BROKER;
-    let first = listener.first_port? + 1 + group * listener.ports_per_group + in_group;
-    (in_group + PORTS_PER_BROKER <= listener.ports_per_group)
+    let offset_in_group = ordinal * PORTS_PER_BROKER;
+    let first = listener.first_port? + 1 + group * listener.ports_per_group + offset_in_group;
+    (offset_in_group + PORTS_PER_BROKER <= listener.ports_per_group)
         .then(|| BrokerPorts::starting_at(first))
 }
 

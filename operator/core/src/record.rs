@@ -1,10 +1,12 @@
-//! What the operator records about each StatefulSet, because live objects cannot tell it: anybody
-//! may scale, edit or delete them (`docs/adr/0020-records.md`).
+//! What the operator records about each StatefulSet (`docs/adr/0020-records.md`). The live objects
+//! are no reliable source, because anybody may scale, edit or delete them.
 //!
 //! A record is JSON in an annotation of its StatefulSet, so it changes together with the pod
-//! template. The ConfigMap with the same name has a copy, which counts while the StatefulSet has
-//! none. ConfigMaps are applied first, so the copy is never the older one. Both go with the
-//! cluster, so the claims of a broker group have what its volumes cannot start without.
+//! template. The ConfigMap with the same name has a copy, which is used while the StatefulSet has
+//! no record. ConfigMaps are applied first, so the copy is never older than the original.
+//!
+//! Both objects are deleted with the cluster. So the claims of a broker group also store the part
+//! of the record that is needed to start from their volumes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,20 +39,22 @@ pub struct StatefulSetRecord {
     /// The number of pods, also while the cluster hibernates.
     pub(crate) replicas: i32,
     pub(crate) applied: AppliedPodSettings,
-    /// While an update of the operator waits: the fingerprint of what the pods would get.
+    /// The fingerprint of the settings that the pods would get, while an operator update is
+    /// pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pending_update: Option<String>,
-    /// The pool that a broker group has now. It keeps it when the spec has the group no more.
+    /// The current pool of a broker group. The group keeps it after being removed from the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pool: Option<BrokerPool>,
-    /// The keys that were set in running brokers. When the spec no longer has one, it is set back
-    /// to its default.
+    /// The keys that were set in running brokers. A key that is removed from the spec is reset to
+    /// its default.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) dynamic_keys: BTreeSet<String>,
     /// Why the broker group takes no new messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) close_reason: Option<BrokerGroupCloseReason>,
-    /// The broker group was created open and without volumes, and no pod was seen ready since.
+    /// The broker group was created open and without volumes, and none of its pods has been ready
+    /// yet.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) awaits_first_start: bool,
     /// The PersistentVolumes that have the topics of the broker group.
@@ -60,16 +64,16 @@ pub struct StatefulSetRecord {
     pub(crate) failover_stage: FailoverStage,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) migration_stage: Option<MigrationStage>,
-    /// Only of a group that is to be removed.
+    /// Since when the group has had no master. Recorded only for a group that is to be removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) master_absence: Option<MasterAbsence>,
     /// The group was created, or had a working master, while `lostBrokerGroups` named it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) has_stale_lost_entry: bool,
-    /// Only of the name servers: how many of them host the controller.
+    /// The number of name servers that host the controller. Only in the name servers' record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) controllers: Option<i32>,
-    /// Only of the name servers, for the whole cluster.
+    /// The rollout state of the whole cluster. Only in the name servers' record.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) rollout: RolloutRecord,
 }
@@ -83,29 +87,34 @@ fn annotation(meta: &ObjectMeta) -> Option<&String> {
 }
 
 impl StatefulSetRecord {
-    /// The records in these objects that can be read. Of those with the same name the first one
-    /// counts, so StatefulSets must come before ConfigMaps.
+    /// Reads the records in these objects, and skips those that cannot be parsed. If several
+    /// objects have the same name, the first one wins, so StatefulSets must come before ConfigMaps.
     pub fn read_all<'a>(objects: impl IntoIterator<Item = &'a ObjectMeta>) -> StatefulSetRecords {
         let mut records = StatefulSetRecords::new();
-        let mut seen = BTreeSet::new();
+        let mut parsed_copies = BTreeSet::new();
         let texts = objects
             .into_iter()
             .filter_map(|meta| meta.name.as_ref().zip(annotation(meta)));
-        for (name, text) in texts.filter(|copy| seen.insert(*copy)) {
+
+        for (name, text) in texts.filter(|copy| parsed_copies.insert(*copy)) {
             let Ok(record) = serde_json::from_str::<Self>(text) else {
                 continue;
             };
             match records.entry(name.clone()) {
-                Entry::Vacant(entry) => drop(entry.insert(record)),
+                Entry::Vacant(entry) => {
+                    entry.insert(record);
+                }
                 // A broker may have started with files that are newer than the first record.
                 Entry::Occupied(first) => first.into_mut().dynamic_keys.extend(record.dynamic_keys),
             }
         }
+
         records
     }
 
+    /// Stores this record in the annotations of a StatefulSet and of its ConfigMap.
     pub(crate) fn write(&self, set: &mut StatefulSet, files: &mut ConfigMap) {
-        // Its types always serialize.
+        // The types in a record always serialize.
         let text = serde_json::to_string(self).unwrap_or_default();
         for meta in [&mut set.metadata, &mut files.metadata] {
             let annotations = meta.annotations.get_or_insert_default();
@@ -121,7 +130,7 @@ impl StatefulSetRecord {
 pub(crate) struct ClaimRecord {
     pub(crate) replicas: i32,
     pub(crate) pool: BrokerPool,
-    /// Name servers, then brokers.
+    /// The versions of the name servers and of the brokers, in this order.
     pub(crate) versions: [ComponentVersions; 2],
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failover_stage: FailoverStage,
@@ -130,7 +139,7 @@ pub(crate) struct ClaimRecord {
     /// The group has lost all its volumes, and has yet to get the topics of the other groups.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) lacks_metadata: bool,
-    /// From the record of the name servers.
+    /// The number of name servers that host the controller, copied from their record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) controllers: Option<i32>,
 }
@@ -150,19 +159,20 @@ impl ClaimRecord {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AppliedPodSettings {
     pub(crate) operator_version: String,
-    /// See [`crate::spec_hash`].
+    /// The fingerprint of what the spec asks for these pods; see [`crate::spec_hash`].
     pub(crate) spec_hash: String,
-    /// The rest of what the user asks for these pods.
+    /// The settings of the pods' pool, which the spec hash does not cover.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) pool_settings: PoolPodSettings,
-    /// How far they are with failover and with a migration.
+    /// The failover and migration stages of these pods.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) stages: Vec<String>,
-    /// Without the defaults that the API server adds. A new image gets here only after its check.
+    /// The pod template, without the defaults that the API server adds. A new image gets here only
+    /// after its check.
     pub(crate) template: PodTemplateSpec,
-    /// The image of `rocketctl` that belongs to this template, also if no container has it.
+    /// The `rocketctl` image that belongs to this template, even if no container uses it.
     pub(crate) tools_image: String,
-    /// Of each file, by ordinal. Keys that running brokers take do not count.
+    /// The hash of each configuration file, by ordinal. Dynamic keys are not hashed.
     pub(crate) config_hashes: Vec<String>,
 }
 
@@ -182,12 +192,13 @@ pub(crate) struct AppliedVersion {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ComponentVersions {
     pub(crate) applied: AppliedVersion,
-    /// `None` if a server has run with another image since.
+    /// The last version that is known to work; `None` if a server has run with another image since.
     pub(crate) last_good: Option<AppliedVersion>,
 }
 
 impl ComponentVersions {
-    /// The one to start with: the last good one if the spec has returned to what it was then.
+    /// The version to start with: the last good one if the spec was reverted to that version's
+    /// spec, otherwise the applied one.
     pub(crate) fn for_spec(self, spec_hash: &str) -> AppliedVersion {
         let is_reverted = |good: &AppliedVersion| {
             good.spec_hash == spec_hash && self.applied.spec_hash != spec_hash
@@ -207,7 +218,7 @@ impl AppliedPodSettings {
         }
     }
 
-    /// Whether the user asked for the same when both were made.
+    /// Whether both settings were built from the same spec, pool settings and stages.
     pub(crate) fn has_same_spec(&self, other: &Self) -> bool {
         self.spec_hash == other.spec_hash
             && self.pool_settings == other.pool_settings
@@ -223,45 +234,59 @@ impl AppliedPodSettings {
     /// Whether there are containers that make or restore backups.
     pub(crate) fn has_tools(&self) -> bool {
         self.template.spec.iter().any(|pod| {
-            let mut all = pod
+            let mut containers = pod
                 .containers
                 .iter()
                 .chain(pod.init_containers.iter().flatten());
-            all.any(|container| is_tool(container, &self.tools_image))
+            containers.any(|container| is_tool(container, &self.tools_image))
         })
     }
 
-    /// The same settings with the images that our own containers have in `other`. If that has
-    /// no tools, they are left out, unless a broker would then start without its restore.
+    /// Returns these settings with the operator's own containers set to the images of `other`.
+    ///
+    /// If `other` has no tool containers, they are left out, unless a broker would then start
+    /// without its restore.
     pub(crate) fn with_images_of(mut self, other: &AppliedVersion) -> Self {
         self.operator_version.clone_from(&other.operator_version);
-        // With the same fingerprint, the new images come with an update of the operator, which
-        // waits for its turn. Otherwise no spec asks for this mixture.
+
+        // If the spec hashes are equal, the new images belong to an operator update, which waits
+        // for its turn. Otherwise the result is a mixture that matches no spec, so it has no spec
+        // hash.
         if self.spec_hash != other.spec_hash {
             self.spec_hash.clear();
         }
+
         let pod = self.template.spec.get_or_insert_default();
         if let Some(server) = pod.containers.first_mut() {
             server.image.clone_from(&other.image);
         }
-        let image = std::mem::replace(&mut self.tools_image, other.tools_image.clone());
-        let is_tool = |container: &Container| is_tool(container, &image);
+
+        let old_tools_image = self.tools_image.clone();
+        self.tools_image.clone_from(&other.tools_image);
+        let is_old_tool = |container: &Container| is_tool(container, &old_tools_image);
         let restores = pod
             .init_containers
             .iter()
             .flatten()
-            .any(|own| is_tool(own) && own.name == RESTORE);
-        for all in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
-            all.retain(|container| !is_tool(container) || restores || other.has_tools);
-            for container in all.iter_mut().filter(|container| is_tool(container)) {
+            .any(|container| is_old_tool(container) && container.name == RESTORE);
+        let keeps_tools = restores || other.has_tools;
+
+        for containers in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
+            containers.retain(|container| keeps_tools || !is_old_tool(container));
+            for container in containers
+                .iter_mut()
+                .filter(|container| is_old_tool(container))
+            {
                 container.image = Some(other.tools_image.clone());
             }
         }
+
         self
     }
 }
 
-/// A cluster without backups may have containers of its own with these names.
+/// Whether this is the operator's backup or restore container. The name alone does not decide it,
+/// because in a cluster without backups the user's containers may have these names.
 pub(crate) fn is_tool(container: &Container, tools_image: &str) -> bool {
     [BACKUP, RESTORE].contains(&container.name.as_str())
         && container.image.as_deref() == Some(tools_image)
@@ -279,9 +304,11 @@ pub(crate) fn config_hashes(files: Option<&BTreeMap<String, String>>) -> Vec<Str
 pub(crate) struct MasterAbsence {
     /// In seconds since 1970.
     pub(crate) since: i64,
-    /// A restored copy of the StatefulSet has another uid, so its record does not count.
+    /// The uid of the StatefulSet. A copy that was restored from a backup has another uid, which
+    /// invalidates this record.
     pub(crate) stateful_set_uid: String,
-    /// Nor does one from before a pause, during which the master may have been back.
+    /// The cluster's generation. It invalidates a record from before a pause, during which the
+    /// master may have been back.
     pub(crate) generation: Option<i64>,
 }
 
@@ -289,7 +316,7 @@ pub(crate) struct MasterAbsence {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct RolloutRecord {
-    /// Name servers, then brokers.
+    /// The rollouts of the name servers and of the brokers, in this order.
     pub(crate) components: [ComponentRolloutRecord; 2],
     /// Groups that have passed a send check in this rolling restart, with the fingerprint of the
     /// spec at that time.
@@ -298,20 +325,24 @@ pub(crate) struct RolloutRecord {
     pub(crate) retried_scope: Option<String>,
 }
 
+/// The rollout state of the name servers or of the brokers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ComponentRolloutRecord {
     pub(crate) last_good: Option<RevertibleSettings>,
-    /// It stays when a crash puts the last good settings in doubt.
+    /// The last version that is known to work. It is kept when a crash puts [`Self::last_good`] in
+    /// doubt.
     pub(crate) last_good_version: Option<AppliedVersion>,
-    /// A server has run with another image since, and may have written what the old one cannot
-    /// read.
+    /// A server has run with another image since the last good version, and may have written data
+    /// that the old image cannot read.
     pub(crate) has_run_other_image: bool,
-    /// A pod that may still recover, and since when it fails, in seconds since 1970.
+    /// A failing pod that may still recover, and since when it has been failing, in seconds since
+    /// 1970.
     pub(crate) suspect: Option<(String, i64)>,
     pub(crate) rollback: Option<Rollback>,
 }
 
+/// A rollback that is in effect, and its cause.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Rollback {
@@ -319,7 +350,7 @@ pub(crate) struct Rollback {
     pub(crate) scope: String,
     /// A fingerprint of the servers' images. Within a scope, only another operator changes them.
     pub(crate) images: String,
-    /// The pod that failed.
+    /// The uid of the pod that failed.
     pub(crate) uid: Option<String>,
     pub(crate) why: String,
     /// The server was never started, for example for lack of a Secret, of quota or of a node.
@@ -331,16 +362,17 @@ pub(crate) struct Rollback {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RevertibleSettings {
     pub(crate) image: String,
-    /// Of the brokers, for their backups.
+    /// The image that makes the brokers' backups.
     pub(crate) tools_image: Option<String>,
-    /// Without keys that running brokers take.
+    /// The configuration, without dynamic keys.
     pub(crate) config: BTreeMap<String, String>,
     pub(crate) shutdown_drain_ms: Option<u32>,
     pub(crate) resources: Option<ResourceRequirements>,
     pub(crate) pod: PodOverrides,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) pools: Vec<RevertiblePool>,
-    /// Fingerprints of what is never rolled back, by its name in messages.
+    /// Fingerprints of the settings that are never rolled back, by the names that status messages
+    /// use for them.
     pub(crate) irreversible: BTreeMap<String, String>,
 }
 
@@ -350,7 +382,8 @@ pub(crate) struct RevertiblePool {
     pub(crate) name: String,
     pub(crate) groups: BTreeSet<i32>,
     pub(crate) settings: PoolPodSettings,
-    /// Not reverted: the settings are good only with volumes of this class.
+    /// The pool's storage class. It is not reverted: the settings are known to work only with
+    /// volumes of this class.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) storage_class_name: Option<String>,
 }

@@ -16,7 +16,7 @@ use crate::api::{ListenerSpec, RocketClusterStatus};
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
 
-/// The content of a Secret, by key. It has no `Debug`, so that it gets into no log.
+/// The content of a Secret, by key. It must never be logged.
 pub type SecretData = BTreeMap<String, String>;
 
 /// Keys of a Secret with a user, as in the type `kubernetes.io/basic-auth`.
@@ -26,9 +26,9 @@ pub const PASSWORD: &str = "password";
 pub const CERTIFICATE: &str = "tls.crt";
 pub const PRIVATE_KEY: &str = "tls.key";
 pub const CA_CERTIFICATE: &str = "ca.crt";
-/// Key of the servers' Secret with the hosts of listeners that its certificate has, one in each line.
+/// Key of the servers' Secret that lists the listener hosts in their certificate, one per line.
 const LISTENER_HOSTS: &str = "listener-hosts";
-/// Keys of the brokers' Secret, with the names of the keys of `broker.conf` for which they are.
+/// Keys of the brokers' Secret. They are named after the `broker.conf` keys whose values they hold.
 pub const INITIAL_USER: &str = "initAuthenticationUser";
 pub const BROKERS_USER: &str = "innerClientAuthenticationCredentials";
 /// Key of the brokers' Secret with the only account that name servers get.
@@ -41,10 +41,10 @@ fn value<'a>(data: &'a SecretData, key: &str) -> &'a str {
     data.get(key).map_or("", String::as_str)
 }
 
-/// Name of the first user, unless the Secret was there before.
+/// Name of the first user, unless that user's Secret already exists.
 pub const ADMIN: &str = "admin";
 
-/// Random bytes of a password.
+/// The number of random bytes in a password.
 pub const RANDOM_BYTES: usize = 16;
 
 /// The Secret of a new user.
@@ -60,7 +60,9 @@ pub fn user(name: &str, random: [u8; RANDOM_BYTES]) -> SecretData {
 pub fn binding(status: Option<&RocketClusterStatus>) -> SecretData {
     let name_server = status.and_then(|status| Some(&*status.name_servers.as_ref()?.address));
     let grpc = status.and_then(|status| Some(&*status.grpc.as_ref()?.address));
-    let (host, port) = name_server.and_then(|all| all.rsplit_once(':')).unzip();
+    let (host, port) = name_server
+        .and_then(|address| address.rsplit_once(':'))
+        .unzip();
     [
         (BINDING_TYPE, Some("rocketmq")),
         ("provider", Some("rocketcluster")),
@@ -74,7 +76,8 @@ pub fn binding(status: Option<&RocketClusterStatus>) -> SecretData {
     .collect()
 }
 
-/// The certificates of these PEM texts in their order, each once. `None` if there are none.
+/// Concatenates the certificates of these PEM bundles, without duplicates. Returns `None` if there
+/// are none.
 pub fn merge_bundles(bundles: impl Iterator<Item = String>) -> Option<String> {
     const END: &str = "-----END CERTIFICATE-----";
     let mut merged = String::new();
@@ -88,23 +91,32 @@ pub fn merge_bundles(bundles: impl Iterator<Item = String>) -> Option<String> {
     Some(merged).filter(|merged| !merged.is_empty())
 }
 
-/// The brokers' Secret: their own user, and the values of their keys.
-pub fn broker_secret_data(own: &SecretData, admin: &SecretData) -> SecretData {
-    let mut all = own.clone();
-    let text = |data: &SecretData, key: &str| data.get(key).cloned().unwrap_or_default();
-    let first = json!({"username": text(admin, USERNAME), "password": text(admin, PASSWORD)});
-    all.insert(INITIAL_USER.to_owned(), first.to_string());
-    let brokers = (text(own, USERNAME), text(own, PASSWORD));
+/// The content of the brokers' Secret: the brokers' own user, and the values of the configuration
+/// keys that hold credentials.
+pub fn broker_secret_data(brokers_user: &SecretData, admin: &SecretData) -> SecretData {
+    let mut data = brokers_user.clone();
+
+    let initial_user = json!({
+        "username": value(admin, USERNAME),
+        "password": value(admin, PASSWORD),
+    });
+    data.insert(INITIAL_USER.to_owned(), initial_user.to_string());
+
+    let brokers = (
+        value(brokers_user, USERNAME).to_owned(),
+        value(brokers_user, PASSWORD).to_owned(),
+    );
     let controller = account::derive(&brokers.0, &brokers.1);
     for (key, (name, secret)) in [(BROKERS_USER, brokers), (CONTROLLER_USER, controller)] {
         let credentials = json!({"accessKey": name, "secretKey": secret});
-        all.insert(key.to_owned(), credentials.to_string());
+        data.insert(key.to_owned(), credentials.to_string());
     }
-    all
+
+    data
 }
 
-/// Why the content of a Secret cannot be used. It gets into statuses and events, so it has only
-/// names of keys, and nothing of their values.
+/// Why the content of a Secret cannot be used. The text appears in statuses and events, so it names
+/// only keys and never quotes their values.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidSecret {
     #[error("it has no {0}")]
@@ -117,7 +129,7 @@ pub enum InvalidSecret {
     NotPem(&'static str),
 }
 
-/// The name or password under this key.
+/// The username or password under this key, if it is usable.
 pub fn credential<'a>(data: &'a SecretData, key: &str) -> Result<&'a str, InvalidSecret> {
     match value(data, key) {
         "" => Err(InvalidSecret::MissingKey(key.to_owned())),
@@ -128,30 +140,31 @@ pub fn credential<'a>(data: &'a SecretData, key: &str) -> Result<&'a str, Invali
     }
 }
 
-/// Why nobody can sign in with the user in a Secret, if so.
+/// Checks that a Secret has a username and a password with which a client can sign in.
 pub fn check_user(data: &SecretData) -> Result<(), InvalidSecret> {
     credential(data, USERNAME)?;
     credential(data, PASSWORD).map(drop)
 }
 
-/// The same for the Secret of a user with this name.
-pub fn check_user_named(wanted: &str, data: &SecretData) -> Result<(), InvalidSecret> {
+/// Like [`check_user`], but also checks that the Secret belongs to the user with this name.
+pub fn check_user_named(username: &str, data: &SecretData) -> Result<(), InvalidSecret> {
     check_user(data)?;
-    if data[USERNAME] != wanted {
+    if data[USERNAME] != username {
         return Err(InvalidSecret::WrongUser);
     }
     Ok(())
 }
 
-/// Why servers cannot use the certificate in a Secret, if so.
+/// Checks that a Secret has a certificate, a key and a CA that servers can use.
 pub fn check_certificate(data: &SecretData) -> Result<(), InvalidSecret> {
-    // The errors of the TLS library would quote such a line.
+    // Reject a damaged PEM header here, because the TLS library's error would quote the whole line.
     let is_damaged = |line: &str| {
         let label = line.strip_prefix("-----BEGIN ");
         label.is_some_and(|label| {
             label.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == ' ') != "-----"
         })
     };
+
     for key in [CERTIFICATE, PRIVATE_KEY, CA_CERTIFICATE] {
         let text = value(data, key);
         if text.is_empty() {
@@ -161,6 +174,7 @@ pub fn check_certificate(data: &SecretData) -> Result<(), InvalidSecret> {
             return Err(InvalidSecret::NotPem(key));
         }
     }
+
     Ok(())
 }
 
@@ -171,15 +185,17 @@ const CA_VALIDITY_DAYS: u64 = 3_650;
 const CERTIFICATE_DAYS: u64 = 365;
 /// A certificate is renewed when it is valid for less than this time.
 const RENEW_BEFORE_DAYS: i64 = 120;
-/// Certificates are valid from some time ago, for machines whose clocks are late.
+/// Certificates are backdated by this much, for machines whose clocks are slow.
 const CLOCK_SKEW_SECONDS: u64 = 3_600;
 
-/// Whether a certificate that expires then is to be renewed. All times are seconds since 1970.
+/// Whether a certificate that expires at `expires` is due for renewal. Both times are in seconds
+/// since 1970.
 pub fn needs_renewal(expires: i64, now: i64) -> bool {
     const SECONDS_PER_DAY: i64 = 86_400;
     expires - now < RENEW_BEFORE_DAYS * SECONDS_PER_DAY
 }
 
+/// The parameters of a certificate with the common name `name` that is valid for `days` from `now`.
 fn parameters(
     name: &str,
     hosts: Vec<String>,
@@ -189,10 +205,11 @@ fn parameters(
     let mut parameters = CertificateParams::new(hosts)?;
     parameters.distinguished_name = DistinguishedName::new();
     parameters.distinguished_name.push(DnType::CommonName, name);
+
     let now = u64::try_from(now).unwrap_or(0);
-    let at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-    parameters.not_before = at(now.saturating_sub(CLOCK_SKEW_SECONDS));
-    parameters.not_after = at(now + days * DAY);
+    let time_at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
+    parameters.not_before = time_at(now.saturating_sub(CLOCK_SKEW_SECONDS));
+    parameters.not_after = time_at(now + days * DAY);
     Ok(parameters)
 }
 
@@ -204,6 +221,7 @@ fn ca_parameters(cluster: &str, now: i64) -> Result<CertificateParams, rcgen::Er
     Ok(parameters)
 }
 
+/// The content of a Secret with this certificate and its private key.
 fn pair(certificate: String, key: &KeyPair) -> SecretData {
     [
         (CERTIFICATE.to_owned(), certificate),
@@ -215,8 +233,8 @@ fn pair(certificate: String, key: &KeyPair) -> SecretData {
 /// A new authority for one cluster.
 pub fn generate_ca(cluster: &str, now: i64) -> Result<SecretData, rcgen::Error> {
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-    let made = ca_parameters(cluster, now)?.self_signed(&key)?;
-    Ok(pair(made.pem(), &key))
+    let certificate = ca_parameters(cluster, now)?.self_signed(&key)?;
+    Ok(pair(certificate.pem(), &key))
 }
 
 /// A new certificate for all servers of a cluster, signed by its authority.
@@ -227,6 +245,7 @@ pub fn issue_certificate(
 ) -> Result<SecretData, rcgen::Error> {
     let name = &cluster.name;
     let namespace = &cluster.namespace;
+
     let servers = names::name_server(name);
     let mut hosts = vec![
         servers.clone(),
@@ -235,16 +254,18 @@ pub fn issue_certificate(
         format!("*.{namespace}.svc.cluster.local"),
         "localhost".to_owned(),
     ];
-    let of_listeners = listener_hosts(cluster);
-    hosts.extend(of_listeners.iter().cloned());
+    let external_hosts = listener_hosts(cluster);
+    hosts.extend(external_hosts.iter().cloned());
+
     let mut parameters = parameters(&servers, hosts, now, CERTIFICATE_DAYS)?;
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let mut made = sign(name, parameters, authority, now)?;
-    made.insert(
+
+    let mut secret = sign(name, parameters, authority, now)?;
+    secret.insert(
         LISTENER_HOSTS.to_owned(),
-        Vec::from_iter(of_listeners).join("\n"),
+        Vec::from_iter(external_hosts).join("\n"),
     );
-    Ok(made)
+    Ok(secret)
 }
 
 fn listener_hosts(cluster: &ValidatedClusterSpec) -> BTreeSet<String> {
@@ -263,8 +284,8 @@ pub fn covers_listeners(cluster: &ValidatedClusterSpec, secret: &SecretData) -> 
         .all(|host| issued.lines().any(|line| line == host))
 }
 
-/// A new certificate for a user. It is not valid for a server, so its holder cannot replicate or
-/// change a name server.
+/// A new client certificate for a user. It is not valid for a server, so its holder can neither
+/// replicate nor change a name server.
 pub fn issue_client_certificate(
     cluster: &str,
     user: &str,
@@ -275,7 +296,8 @@ pub fn issue_client_certificate(
     sign(cluster, parameters, authority, now)
 }
 
-/// Makes a key and a certificate, which is valid for a client and whatever `parameters` say.
+/// Generates a key and a certificate that `ca` signs. The certificate is valid for client
+/// authentication, in addition to the usages in `parameters`.
 fn sign(
     cluster: &str,
     mut parameters: CertificateParams,
@@ -288,15 +310,17 @@ fn sign(
         KeyPair::from_pem(value(ca, PRIVATE_KEY))
             .map_err(|_| rcgen::Error::CouldNotParseKeyPair)?,
     );
+
     parameters.use_authority_key_identifier_extension = true;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters
         .extended_key_usages
         .push(ExtendedKeyUsagePurpose::ClientAuth);
+
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-    let mut made = pair(parameters.signed_by(&key, &issuer)?.pem(), &key);
-    made.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(ca));
-    Ok(made)
+    let mut secret = pair(parameters.signed_by(&key, &issuer)?.pem(), &key);
+    secret.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(ca));
+    Ok(secret)
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Fingerprints of what a spec asks for its pods.
 //!
-//! The operator must tell a change of the spec, which it carries out at once, from a change that
-//! came with a new version of the operator, which waits for the cluster's turn. So a fingerprint
-//! must be the same in all versions: it covers only what the user wrote, without defaults. A field
-//! that a later version adds is not in it until somebody uses the field.
+//! The operator must distinguish a spec change, which it applies at once, from a change that came
+//! with a new version of the operator, which waits for the cluster's turn. So a fingerprint must be
+//! the same in all versions: it covers only what the user wrote, without defaults. A field that a
+//! later version adds is not covered until somebody uses the field.
 
 use std::collections::BTreeMap;
 
@@ -29,13 +29,16 @@ pub(crate) fn of_whole_spec(spec: &RocketClusterSpec) -> String {
 pub struct SpecHash {
     pub name_server: String,
     pub broker: String,
-    /// The fields that can replace a default of the operator, for both kinds.
+    /// The fingerprint of the fields that can replace a default of the operator, for both kinds of
+    /// pod.
     pub overrides: String,
 }
 
 impl SpecHash {
-    /// The patterns have no `..`, so that a new field does not compile until it is either hashed
-    /// or marked with `_` as one that changes no running pod.
+    /// Computes the fingerprints of a spec.
+    ///
+    /// The patterns have no `..`, so that a new field does not compile until it is either hashed or
+    /// marked with `_` as one that changes no running pod.
     pub fn from_spec(spec: &RocketClusterSpec) -> Self {
         let RocketClusterSpec {
             mode,
@@ -54,25 +57,28 @@ impl SpecHash {
             hibernated: _,
             updates: _,
         } = spec;
-        // All other fields change only Services and addresses.
+
+        // The other fields of a listener change only Services and addresses.
         let listeners = BTreeMap::from_iter(listeners.iter().map(|listener| {
             let on_node = listener.r#type == ListenerType::HostPort;
             let fields = json!({"name": listener.name, "hostPort": on_node, "tls": listener.tls});
             (format!("[{}]", listener.name), fields)
         }));
+
         let BootstrapSpec {
             restore,
             // Each group records its own stage.
             migration: _,
         } = bootstrap.clone().unwrap_or_default();
-        let pools = broker.pools.iter();
-        let pools = BTreeMap::from_iter(pools.map(|pool| {
+
+        let pools = BTreeMap::from_iter(broker.pools.iter().map(|pool| {
             (
                 format!("[{}]", pool.name),
                 json!({"resources": pool.resources, "pod": pool.pod}),
             )
         }));
-        let broker = broker_fields(broker, restore.as_ref());
+        let broker_settings = broker_fields(broker, restore.as_ref());
+
         let security = security.clone().unwrap_or_default();
         let SecuritySpec {
             authentication,
@@ -81,14 +87,15 @@ impl SpecHash {
             // Servers read new certificates while they run.
             ca_renewal: _,
         } = &security;
-        let security = json!({
+        let security_settings = json!({
             "authentication": authentication, "tls": tls,
             "brokersPassword": security.brokers_password(),
         });
+
         Self {
             overrides: fingerprint(&json!({
                 "image": image, "nameServer": name_server_fields(name_server),
-                "broker": broker, "pools": pools,
+                "broker": broker_settings, "pools": pools,
             })),
             name_server: fingerprint(&json!({
                 "clusterName": cluster_name, "image": image, "labels": labels, "listeners": listeners,
@@ -96,7 +103,7 @@ impl SpecHash {
             })),
             broker: fingerprint(&json!({
                 "clusterName": cluster_name, "image": image, "labels": labels, "listeners": listeners,
-                "security": security, "mode": mode, "broker": broker,
+                "security": security_settings, "mode": mode, "broker": broker_settings,
             })),
         }
     }
@@ -121,12 +128,12 @@ fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
         resources,
         pod,
         groups: _,
-        // Each group records those of its own pool.
+        // Each group records the settings of its own pool.
         pools: _,
         scale_in: _,
         rebalance_topics: _,
         replicas_per_group: _,
-        // It reaches the pods in steps, and each StatefulSet records its own stage.
+        // Failover reaches the pods in stages, and each StatefulSet records its own stage.
         failover: _,
         fenced: _,
         disruption_budget: _,
@@ -134,6 +141,7 @@ fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
         names: _,
         storage: _,
     } = spec;
+
     let mut config = config.0.clone();
     config.retain(|key, _| !keys::is_dynamic(key));
     json!({
@@ -141,7 +149,8 @@ fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
     })
 }
 
-/// A hash of JSON in which neither the order of fields counts, nor a field that is off or empty.
+/// A hash of JSON that ignores the order of fields, and fields that are off, empty or at their
+/// default.
 pub(crate) fn fingerprint(fields: &Value) -> String {
     // Defaults are left out. Otherwise an upgrade that adds a field would look like a change by the
     // user.
@@ -150,6 +159,7 @@ pub(crate) fn fingerprint(fields: &Value) -> String {
         "nameServer": NameServerSpec::default(),
         "security": {"brokersPassword": 1},
     });
+
     let mut lines = Vec::new();
     flatten("", fields, &defaults, &mut lines);
     lines.sort();
@@ -182,8 +192,8 @@ fn flatten(path: &str, value: &Value, default: &Value, lines: &mut Vec<String>) 
             }
         }
         Value::Array(items) => {
-            for (at, item) in items.iter().enumerate() {
-                flatten(&format!("{path}[{at}]"), item, &Value::Null, lines);
+            for (index, item) in items.iter().enumerate() {
+                flatten(&format!("{path}[{index}]"), item, &Value::Null, lines);
             }
         }
         Value::Null => {}
@@ -227,7 +237,7 @@ mod tests {
     }
 
     /// These values are stored in every installation. If one of them changes, a new version of the
-    /// operator restarts all pods unasked.
+    /// operator restarts all pods without waiting for their cluster's turn.
     #[test]
     fn a_fingerprint_is_the_same_in_all_versions() {
         let of = hash_of(

@@ -1,11 +1,12 @@
 //! What the user sees: conditions with a reason and a message, totals, and rows (`docs/status.md`).
 //!
-//! `Available` says whether clients can send and consume, `Ready` whether the cluster is as its
-//! spec says, `Progressing` whether the operator is changing it, and `Degraded` whether the user
-//! should look at it. Exactly one of `Ready`, `Reconciling` and `Stalled` is true.
+//! `Available` says whether clients can send and consume, `Ready` whether the cluster matches its
+//! spec, `Progressing` whether the operator is changing it, and `Degraded` whether the user should
+//! look at it. Exactly one of `Ready`, `Reconciling` and `Stalled` is true.
 //!
-//! A condition keeps its time as long as its status stays the same, and no field or message has a
-//! number that moves with traffic. So the status of an unchanged cluster does not change.
+//! A condition keeps its transition time as long as its status stays the same, and no field or
+//! message has a number that changes with traffic. So the status of an unchanged cluster does not
+//! change.
 //!
 //! The status stores the start of every wait. A wait that takes too long always becomes `Degraded`.
 
@@ -51,7 +52,7 @@ pub use crate::upgrade_queue::UPDATE_PENDING;
 use crate::upgrade_queue::{UPDATING, WAITS_FOR_TURN};
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
-/// The cluster is as its spec says.
+/// The cluster matches its spec.
 pub const READY: &str = "Ready";
 /// Clients can send and consume.
 pub const AVAILABLE: &str = "Available";
@@ -63,10 +64,10 @@ pub const DEGRADED: &str = "Degraded";
 /// The spec protects less than it seems to. This condition exists only while it is true.
 pub const SECURITY_WARNING: &str = "SecurityWarning";
 
-/// The object is not ready, and may become ready without a person. This condition and the next are
-/// for tools such as Flux and `helm --wait`, and exist only while they are true.
+/// The object is not ready, but may become ready without user action. This condition and
+/// [`STALLED`] are for tools such as Flux and `helm --wait`, and exist only while they are true.
 pub(crate) const RECONCILING: &str = "Reconciling";
-/// Nothing goes on until the user does something.
+/// The object makes no progress until the user does something.
 pub const STALLED: &str = "Stalled";
 
 /// Reason of a condition: `spec.paused` is true.
@@ -74,21 +75,21 @@ pub const PAUSED: &str = "Paused";
 /// Reason of a condition: `spec.hibernated` is true.
 pub const HIBERNATED: &str = "Hibernated";
 
-/// Longest message. The API server accepts 32768 characters.
+/// The maximum length of a message. The API server accepts 32768 characters.
 const MAX_MESSAGE_CHARS: usize = 2_000;
-/// A longer wait becomes `Degraded`.
+/// A wait that lasts this long makes the cluster `Degraded`.
 pub const LONG_WAIT_SECONDS: i64 = 300;
-/// The same if Kubernetes reports a reason why a pod is not created. This rarely resolves itself,
-/// but an account or a volume may be created a moment later.
+/// Replaces [`LONG_WAIT_SECONDS`] if Kubernetes reports why it does not create a pod. This rarely
+/// resolves itself, but a service account or a volume may be created a moment later.
 const REFUSED_WAIT_SECONDS: i64 = 30;
-/// The same if Kubernetes reports why an existing pod does not start, or that its node is lost. A
-/// volume may need a moment until its old node lets it go.
+/// Replaces [`LONG_WAIT_SECONDS`] if Kubernetes reports why an existing pod does not start, or that
+/// its node is lost. The old node may need a moment to detach a volume.
 const NOT_STARTED_WAIT_SECONDS: i64 = 60;
-/// A member of a dledger group must be missing for this long until the status says that its group
-/// can spare no other. At the end of a planned restart, a leader may not have heard from everybody
-/// yet.
+/// How long a member of a dledger group must be missing before the status says that the group
+/// cannot lose another one. At the end of a planned restart, a leader may not have heard from all
+/// members yet.
 const MISSING_WAIT_SECONDS: i64 = 60;
-/// A Secret that is missing or wrong, or an object that is invalid, for so long makes the cluster
+/// How long a Secret may be missing or unusable, or an object invalid, before the cluster is
 /// `Stalled`.
 const STALLED_GRACE_SECONDS: i64 = 120;
 /// Reason of a condition: the spec of the cluster is refused as a whole.
@@ -98,7 +99,7 @@ pub const OBJECT_INVALID: &str = "ObjectInvalid";
 /// Reason of a condition: a step takes too long. Deployments use the same reason.
 pub const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 
-/// A condition without its time.
+/// A condition without its transition time and generation.
 pub(crate) struct ConditionUpdate {
     kind: &'static str,
     status: bool,
@@ -118,29 +119,30 @@ impl ConditionUpdate {
 
     pub(crate) fn new(
         kind: &'static str,
-        truth: bool,
+        is_true: bool,
         reason: impl Into<String>,
         message: impl Into<String>,
     ) -> Self {
         Self {
             kind,
-            status: truth,
+            status: is_true,
             reason: reason.into(),
             message: message.into(),
         }
     }
 }
 
-/// `Reconciling`, if this condition `Ready` is false.
+/// The condition `Reconciling` that accompanies a false `Ready`; `None` if `ready` is true.
 pub(crate) fn reconciling(ready: &ConditionUpdate) -> Option<ConditionUpdate> {
     (!ready.status).then(|| ConditionUpdate::new(RECONCILING, true, &ready.reason, &ready.message))
 }
 
-/// A number as the API has it.
+/// Converts a count to the integer type of the Kubernetes API.
 pub(crate) fn count(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
+/// The condition of this type in a status.
 fn find<'a>(status: Option<&'a RocketClusterStatus>, kind: &str) -> Option<&'a Condition> {
     status?.conditions.iter().find(|c| c.type_ == kind)
 }
@@ -156,7 +158,7 @@ pub fn without_lag(reason: String) -> String {
     }
 }
 
-/// The status after a plan was carried out.
+/// Builds the status of a cluster after its plan was carried out.
 pub fn status(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -164,85 +166,76 @@ pub fn status(
     now: &Time,
 ) -> RocketClusterStatus {
     let cluster = &plan.cluster;
-    let wanted = desired_pods(cluster);
+    let desired = desired_pods(cluster);
     let groups: Vec<ObservedBrokerGroup> = cluster
         .broker
         .groups
         .keys()
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
-    let unwell: Vec<(&DesiredPod, String)> = wanted
+    let unhealthy: Vec<(&DesiredPod, String)> = desired
         .iter()
-        .filter_map(|w| Some((w, healthy(observed, w, &groups).err()?.why)))
+        .filter_map(|pod| Some((pod, check_pod_health(observed, pod, &groups).err()?.why)))
         .collect();
-    let unwell_pods = BTreeSet::from_iter(unwell.iter().map(|(w, _)| &w.pod));
-    let mut waiting = waits(plan, observed, &unwell, previous, now);
 
-    let rolls = is_rolling(plan, previous);
+    // `Progressing`, and `Ready` with `Reconciling` or `Stalled`.
+    let mut waiting = waits(plan, observed, &unhealthy, previous, now);
+    let in_rolling_restart = is_rolling(plan, previous);
     let scale_in = scale_in::scale_in_status(plan, previous, now);
-    let progressing = progressing_condition(plan, scale_in.as_ref(), rolls);
+    let progressing = progressing_condition(plan, scale_in.as_ref(), in_rolling_restart);
     let scale_in_problem = scale_in::degraded_reason(plan, scale_in.as_ref(), now);
     let console_wait = console::wait(cluster, observed, previous, now);
     let verdict = readiness::ReadinessInput {
         plan,
         observed,
         groups: &groups,
-        unwell: &unwell,
+        unhealthy_pods: &unhealthy,
         waiting: &waiting,
         console: console_wait.as_ref(),
         progressing: &progressing,
         scale_in_problem: scale_in_problem.as_ref(),
-        rolls,
+        in_rolling_restart,
         previous,
         now,
     }
     .verdict();
-
     waiting.extend(console_wait);
-    // A planned restart takes the one member that a group can spare.
-    let to_spare: &[ObservedBrokerGroup] = if rolls { &[] } else { &groups };
-    let mut degraded = degraded_condition(plan, observed, &wanted, to_spare, &waiting, now);
+
+    // `Degraded`. A planned restart takes the one member that a group can spare, so no quorum is
+    // reported as at risk meanwhile.
+    let quorum_groups: &[ObservedBrokerGroup] = if in_rolling_restart { &[] } else { &groups };
+    let mut degraded = degraded_condition(plan, observed, &desired, quorum_groups, &waiting, now);
     let restore_drill = backups::restore_drill(cluster, observed, previous);
-    let others = [
+    let cluster_problems = [
         scale_in_problem,
         backups::overdue(observed),
         backups::failed_drill(restore_drill.as_ref()),
     ];
-    let of_groups = groups
+    let group_problems = groups
         .iter()
-        .filter_map(|group| failover::degraded_reason(cluster, group, &waiting, rolls, now));
-    let of_groups = of_groups.take(MAX_LISTED_PODS);
-    for (reason, message) in others.into_iter().flatten().chain(of_groups) {
+        .filter_map(|group| {
+            failover::degraded_reason(cluster, group, &waiting, in_rolling_restart, now)
+        })
+        .take(MAX_LISTED_PODS);
+    for (reason, message) in cluster_problems.into_iter().flatten().chain(group_problems) {
         degraded.add_cause(reason, message);
     }
 
-    let available = availability::available_condition(plan, observed, &wanted, &groups);
-    let pending = update_pending(plan, previous);
-    let mut says = vec![verdict.ready, available, progressing, degraded, pending];
-    says.extend(verdict.why_not);
-
-    let generation = cluster.generation;
-    let mut rows: Vec<BrokerStatus> = wanted
-        .iter()
-        .filter(|w| w.component == ClusterComponent::Broker)
-        .map(|w| broker_status(plan, observed, w, &groups, !unwell_pods.contains(&w.pod)))
-        .collect();
-    rows.sort_by_cached_key(|row| natural_sort_key(&row.pod));
-
+    let rows = broker_rows(plan, observed, &desired, &groups, &unhealthy);
     let restored = backups::has_begun(cluster, &rows, previous);
     let restored_at = backups::restored_at(cluster, observed, restored, previous, now);
-    let mut warning = ConditionUpdate::new(SECURITY_WARNING, false, "", "");
-    if let Some(message) = backups::revived_credentials(cluster, restored_at.as_ref(), now) {
-        warning.add_cause("RestoredCredentials", message);
-    }
-    if let Some(message) = cluster.security.warning() {
-        warning.add_cause("UsersWithoutTls", message.to_owned());
-    }
-    says.extend(warning.status.then_some(warning));
 
-    let brokers_with = |is_it: fn(&&BrokerStatus) -> bool| count(rows.iter().filter(is_it).count());
-    let has_copies = groups.iter().any(|group| group.brokers.len() > 1);
-    let with_shared_size = cluster
+    let available = availability::available_condition(plan, observed, &desired, &groups);
+    let pending = update_pending(plan, previous);
+    let mut updates = vec![verdict.ready, available, progressing, degraded, pending];
+    updates.extend(verdict.why_not);
+    updates.extend(security_warning(cluster, restored_at.as_ref(), now));
+
+    let generation = cluster.generation;
+    let count_brokers =
+        |predicate: fn(&&BrokerStatus) -> bool| count(rows.iter().filter(predicate).count());
+    let is_replicated = groups.iter().any(|group| group.brokers.len() > 1);
+    let sets_with_shared_size = cluster
         .broker
         .groups
         .iter()
@@ -253,14 +246,10 @@ pub fn status(
         applied_spec_hash: verdict.applied_spec_hash,
         operator_version: Some(cluster.operator_version.clone()),
         version: settings_version(plan),
-        conditions: conditions(says, generation, previous, now),
+        conditions: conditions(updates, generation, previous, now),
         name_servers: Some(name_servers_status(cluster, observed)),
         grpc: Some(grpc_status(cluster)),
-        listeners: Vec::from_iter(observed.listeners.iter().map(|(name, own)| ListenerStatus {
-            name: name.clone(),
-            name_servers: own.name_servers.clone(),
-            grpc: own.grpc_endpoints(),
-        })),
+        listeners: listener_statuses(observed),
         restored,
         restored_at,
         restore_drill,
@@ -269,7 +258,7 @@ pub fn status(
         scale_in,
         migration: plan.migration.rows.clone(),
         overrides: overrides(cluster, observed),
-        broker_volume_size: volume_size(observed, with_shared_size),
+        broker_volume_size: volume_size(observed, sets_with_shared_size),
         name_server_volume_size: volume_size(observed, [names::name_server(&cluster.name)]),
         broker_groups: groups
             .iter()
@@ -279,21 +268,72 @@ pub fn status(
         groups: scaled_groups(cluster),
         selector: Some(scale_selector(cluster)),
         desired_brokers: Some(count(rows.len())),
-        ready_brokers: Some(brokers_with(|row| row.ready)),
-        up_to_date_brokers: Some(brokers_with(|row| row.up_to_date)),
-        in_sync_brokers: has_copies.then(|| brokers_with(|row| row.in_sync == Some(true))),
+        ready_brokers: Some(count_brokers(|row| row.ready)),
+        up_to_date_brokers: Some(count_brokers(|row| row.up_to_date)),
+        in_sync_brokers: is_replicated.then(|| count_brokers(|row| row.in_sync == Some(true))),
         brokers: rows,
     };
-    // These conditions need all rows.
-    let survives = survival::conditions(cluster, &status, previous, now);
-    status.conditions.extend(survives);
+
+    // The survival conditions need all rows, so they are computed before the rows are truncated.
+    let survival_conditions = survival::conditions(cluster, &status, previous, now);
+    status.conditions.extend(survival_conditions);
     bounds::truncate_brokers(&mut status);
     bounds::truncate_migration(&mut status.migration);
     status
 }
 
-/// One pod of each group that `spec.broker.groups` counts. A HorizontalPodAutoscaler takes the
-/// number of selected pods for the current scale.
+/// The rows of `status.brokers`, sorted by group and ordinal.
+fn broker_rows(
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+    desired: &[DesiredPod],
+    groups: &[ObservedBrokerGroup],
+    unhealthy: &[(&DesiredPod, String)],
+) -> Vec<BrokerStatus> {
+    let unhealthy_names = BTreeSet::from_iter(unhealthy.iter().map(|(pod, _)| &pod.pod));
+    let mut rows: Vec<BrokerStatus> = desired
+        .iter()
+        .filter(|pod| pod.component == ClusterComponent::Broker)
+        .map(|broker| {
+            let is_ready = !unhealthy_names.contains(&broker.pod);
+            broker_status(plan, observed, broker, groups, is_ready)
+        })
+        .collect();
+
+    rows.sort_by_cached_key(|row| natural_sort_key(&row.pod));
+    rows
+}
+
+fn listener_statuses(observed: &ObservedCluster) -> Vec<ListenerStatus> {
+    observed
+        .listeners
+        .iter()
+        .map(|(name, listener)| ListenerStatus {
+            name: name.clone(),
+            name_servers: listener.name_servers.clone(),
+            grpc: listener.grpc_endpoints(),
+        })
+        .collect()
+}
+
+/// The condition `SecurityWarning`, if there is something to warn about.
+fn security_warning(
+    cluster: &ValidatedClusterSpec,
+    restored_at: Option<&Time>,
+    now: &Time,
+) -> Option<ConditionUpdate> {
+    let mut warning = ConditionUpdate::new(SECURITY_WARNING, false, "", "");
+    if let Some(message) = backups::revived_credentials(cluster, restored_at, now) {
+        warning.add_cause("RestoredCredentials", message);
+    }
+    if let Some(message) = cluster.security.warning() {
+        warning.add_cause("UsersWithoutTls", message.to_owned());
+    }
+    warning.status.then_some(warning)
+}
+
+/// A label selector for one pod of each group that `spec.broker.groups` counts. A
+/// HorizontalPodAutoscaler takes the number of selected pods as the current scale.
 fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
     let component = ClusterComponent::Broker.as_str();
     let mut selector = format!(
@@ -307,143 +347,147 @@ fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
     selector
 }
 
-/// The groups of the pool that `spec.broker.groups` counts, up to the last one that has opened. A
-/// spec without that field keeps them.
+/// The value of `status.groups`: the number of groups in the pool that `spec.broker.groups` counts,
+/// up to the last group that has opened. If the spec omits that field, these groups are kept.
 fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
     let broker = &cluster.broker;
-    let wanted = broker.scaled_groups.as_ref()?;
-    let own = broker
+    let desired = broker.scaled_groups.as_ref()?;
+
+    // The pool's groups have consecutive numbers. They include those that are yet to be removed.
+    let pool_groups = broker
         .groups
-        .range(wanted.start..)
-        .zip(wanted.start..)
+        .range(desired.start..)
+        .zip(desired.start..)
         .map_while(|((group, pool), expected)| {
             let is_surplus =
-                pool.first_group == wanted.start && !broker.desired_groups.contains(group);
-            (*group == expected && (wanted.contains(group) || is_surplus)).then_some(group)
+                pool.first_group == desired.start && !broker.desired_groups.contains(group);
+            let is_in_pool = desired.contains(group) || is_surplus;
+            (*group == expected && is_in_pool).then_some(group)
         });
-    let opened = own.filter(|group| broker.closed.get(group) != Some(&BrokerGroupCloseReason::New));
-    Some(opened.last().map_or(0, |group| group + 1 - wanted.start))
+
+    let last_opened = pool_groups
+        .filter(|group| broker.closed.get(group) != Some(&BrokerGroupCloseReason::New))
+        .last();
+    Some(last_opened.map_or(0, |group| group + 1 - desired.start))
 }
 
+/// The condition `Progressing`. It describes the most important thing that the operator is doing.
 fn progressing_condition(
     plan: &ReconcilePlan,
     scale_in: Option<&ScaleInStatus>,
-    rolls: bool,
+    in_rolling_restart: bool,
 ) -> ConditionUpdate {
-    let cluster = &plan.cluster;
-    if cluster.paused {
-        ConditionUpdate::new(
-            PROGRESSING,
-            false,
-            PAUSED,
-            "spec.paused is true: the operator changes nothing",
-        )
-    } else if cluster.hibernated && plan.waiting.is_empty() {
-        let message = "spec.hibernated is true: no pod runs, and all volumes stay";
-        ConditionUpdate::new(PROGRESSING, false, HIBERNATED, message)
-    } else if let Some(DisruptivePlanStep::Rebuild(rebuild)) = &plan.disruption {
-        let message = format!("restarting {}: {}", rebuild.pod, rebuild.why);
-        ConditionUpdate::new(PROGRESSING, true, ROLLING, message)
-    } else if let [restart, others @ ..] = plan.restarts() {
-        ConditionUpdate::new(
-            PROGRESSING,
-            true,
-            ROLLING,
-            format!(
-                "restarting {}{} ({}), {} to go",
-                restart.pod,
-                match others.len() {
-                    0 => String::new(),
-                    count
-                        if others
-                            .iter()
-                            .all(|o| o.stateful_set == restart.stateful_set) =>
-                    {
-                        format!(" and {} of its group", plural(count, "broker"))
-                    }
-                    others => format!(" and {} of other groups", plural(others, "broker")),
-                },
-                restart.why,
-                plan.outdated.len()
-            ),
-        )
-    } else if let Some(step) = plan.member_step() {
-        let is_part_of_roll =
-            rolls && matches!(step.change, PlannedMembershipChange::Promote { .. });
-        ConditionUpdate::new(
-            PROGRESSING,
-            true,
-            if is_part_of_roll {
-                ROLLING
-            } else {
-                "ChangingMembers"
-            },
-            format!("{} {}: {}", step.group, step.change, step.why),
-        )
-    } else if plan.waiting.contains(WaitReason::QuorumAtRisk) {
-        let waiting = plan.waiting.message().unwrap_or_default();
-        ConditionUpdate::new(
-            PROGRESSING,
-            true,
-            WaitReason::QuorumAtRisk.as_str(),
-            waiting,
-        )
-    } else if !plan.outdated.is_empty() {
-        let waiting = plan.waiting.message().unwrap_or("the next look");
-        ConditionUpdate::new(
-            PROGRESSING,
-            true,
-            ROLLING,
-            format!(
-                "{} to restart; waiting: {waiting}",
-                plural(plan.outdated.len(), "pod")
-            ),
-        )
-    } else if let (Some(row), None) = (scale_in, plan.waiting.message()) {
-        ConditionUpdate::new(PROGRESSING, true, scale_in::SCALING_IN, row.message.clone())
-    } else if let Some((reason, waiting)) = plan.waiting.first() {
-        let reason = if rolls { ROLLING } else { reason.as_str() };
-        ConditionUpdate::new(PROGRESSING, true, reason, waiting)
-    } else {
-        ConditionUpdate::new(
-            PROGRESSING,
-            false,
-            "UpToDate",
-            "everything runs as requested",
-        )
+    let idle =
+        |reason: &str, message: &str| ConditionUpdate::new(PROGRESSING, false, reason, message);
+    let busy =
+        |reason: &str, message: &str| ConditionUpdate::new(PROGRESSING, true, reason, message);
+
+    // The user has stopped the cluster.
+    if plan.cluster.paused {
+        return idle(PAUSED, "spec.paused is true: the operator changes nothing");
     }
+    if plan.cluster.hibernated && plan.waiting.is_empty() {
+        let message = "spec.hibernated is true: no pod runs, and all volumes stay";
+        return idle(HIBERNATED, message);
+    }
+
+    // This reconcile takes a disruptive step.
+    if let Some(DisruptivePlanStep::Rebuild(rebuild)) = &plan.disruption {
+        let message = format!("restarting {}: {}", rebuild.pod, rebuild.why);
+        return busy(ROLLING, &message);
+    }
+    if let Some(message) = restart_message(plan) {
+        return busy(ROLLING, &message);
+    }
+    if let Some(step) = plan.member_step() {
+        let is_part_of_restart =
+            in_rolling_restart && matches!(step.change, PlannedMembershipChange::Promote { .. });
+        let reason = if is_part_of_restart {
+            ROLLING
+        } else {
+            "ChangingMembers"
+        };
+        let message = format!("{} {}: {}", step.group, step.change, step.why);
+        return busy(reason, &message);
+    }
+
+    // The next step has to wait.
+    if plan.waiting.contains(WaitReason::QuorumAtRisk) {
+        let message = plan.waiting.message().unwrap_or_default();
+        return busy(WaitReason::QuorumAtRisk.as_str(), message);
+    }
+    if !plan.outdated.is_empty() {
+        let pods = plural(plan.outdated.len(), "pod");
+        let waiting = plan.waiting.message().unwrap_or("the next reconcile");
+        return busy(ROLLING, &format!("{pods} to restart; waiting: {waiting}"));
+    }
+    if let Some((wait_reason, message)) = plan.waiting.first() {
+        let reason = if in_rolling_restart {
+            ROLLING
+        } else {
+            wait_reason.as_str()
+        };
+        return busy(reason, message);
+    }
+
+    match scale_in {
+        Some(row) => busy(scale_in::SCALING_IN, &row.message),
+        None => idle("UpToDate", "everything runs as requested"),
+    }
+}
+
+/// Describes the restarts of this reconcile; `None` if it restarts no pod.
+fn restart_message(plan: &ReconcilePlan) -> Option<String> {
+    let (first, others) = plan.restarts().split_first()?;
+    let is_one_group = others
+        .iter()
+        .all(|other| other.stateful_set == first.stateful_set);
+    let other_brokers = match others.len() {
+        0 => String::new(),
+        count if is_one_group => format!(" and {} of its group", plural(count, "broker")),
+        count => format!(" and {} of other groups", plural(count, "broker")),
+    };
+
+    Some(format!(
+        "restarting {}{other_brokers} ({}), {} to go",
+        first.pod,
+        first.why,
+        plan.outdated.len()
+    ))
 }
 
 fn name_servers_status(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> NameServersStatus {
-    let client = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
+    let client_host = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
     let node_list: Vec<String> = (0..cluster.name_server.replicas)
         .map(|ordinal| {
             let host = names::name_server_pod_host(&cluster.name, &cluster.namespace, ordinal);
             format!("{host}:{NAME_SERVER_PORT}")
         })
         .collect();
+
     let pods: Vec<NameServerPodStatus> = desired_pods(cluster)
         .into_iter()
         .rev()
-        .filter(|wanted| wanted.component == ClusterComponent::NameServer)
-        .map(|wanted| NameServerPodStatus {
-            ready: check_healthy(observed, &wanted, None).is_ok(),
-            placement: placement(observed.pod(&wanted.pod)),
-            pod: wanted.pod,
+        .filter(|desired| desired.component == ClusterComponent::NameServer)
+        .map(|desired| NameServerPodStatus {
+            ready: check_healthy(observed, &desired, None).is_ok(),
+            placement: placement(observed.pod(&desired.pod)),
+            pod: desired.pod,
         })
         .collect();
+
     NameServersStatus {
         ready: count(pods.iter().filter(|pod| pod.ready).count()),
         replicas: cluster.name_server.replicas,
-        address: format!("{client}:{NAME_SERVER_PORT}"),
+        address: format!("{client_host}:{NAME_SERVER_PORT}"),
         cluster_ip_address: observed
             .name_server_ip
             .as_ref()
             .map(|ip| host_port(ip, NAME_SERVER_PORT)),
-        http_address: Some(format!("http://{client}:{NAME_SERVER_PORT}")),
+        http_address: Some(format!("http://{client_host}:{NAME_SERVER_PORT}")),
         nodes: Some(node_list.join(";")),
         pods,
     }
@@ -463,44 +507,47 @@ fn grpc_status(cluster: &ValidatedClusterSpec) -> GrpcEndpointStatus {
     }
 }
 
-/// What users have asked for that differs from normal operation, a sentence each.
+/// One sentence for each deviation from normal operation that a user has requested.
 fn overrides(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Vec<String> {
-    let mut all = Vec::new();
+    let mut sentences = Vec::new();
     if cluster.paused {
-        all.push("the cluster is paused: the operator changes nothing".to_owned());
+        sentences.push("the cluster is paused: the operator changes nothing".to_owned());
     }
     if cluster.hibernated {
-        all.push("the cluster is hibernated: no pod runs".to_owned());
+        sentences.push("the cluster is hibernated: no pod runs".to_owned());
     }
+
     let fenced = cluster.broker.fenced.iter();
-    all.extend(fenced.map(|pod| format!("{pod} is fenced: it takes no new messages")));
+    sentences.extend(fenced.map(|pod| format!("{pod} is fenced: it takes no new messages")));
     for pod in &observed.pods {
         if pod.restart.is_some() {
-            all.push(format!("{} is to be restarted", pod.name));
+            sentences.push(format!("{} is to be restarted", pod.name));
         }
         if pod.rebuild {
-            all.push(format!("{} is to get an empty volume", pod.name));
+            sentences.push(format!("{} is to get an empty volume", pod.name));
         }
         if pod.ignored {
-            all.push(format!("rolling restarts do not wait for {}", pod.name));
+            sentences.push(format!("rolling restarts do not wait for {}", pod.name));
         }
     }
-    if all.len() > MAX_STATUS_ROWS {
-        let left_out = all.split_off(MAX_STATUS_ROWS - 1).len();
-        all.push(format!("and {left_out} more"));
+
+    if sentences.len() > MAX_STATUS_ROWS {
+        let left_out = sentences.split_off(MAX_STATUS_ROWS - 1).len();
+        sentences.push(format!("and {left_out} more"));
     }
-    all
+    sentences
 }
 
 /// Reason of `Progressing` and `Ready`: pods are restarted one after the other.
 const ROLLING: &str = "Rolling";
 
-/// Whether a rolling restart goes on. When its last pod is away, no other pod is outdated any more.
+/// Whether a rolling restart is in progress. While its last pod restarts, no pod is outdated any
+/// more, so the previous status decides.
 fn is_rolling(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> bool {
-    !plan.outdated.is_empty() || !plan.waiting.is_empty() && reports_rolling(previous)
+    !plan.outdated.is_empty() || (!plan.waiting.is_empty() && reports_rolling(previous))
 }
 
-/// Whether a status says that a rolling restart goes on.
+/// Whether a status says that a rolling restart is in progress.
 pub fn reports_rolling(status: Option<&RocketClusterStatus>) -> bool {
     status
         .iter()
@@ -512,8 +559,9 @@ fn elapsed_seconds(wait: &ClusterWaitStatus, now: &Time) -> i64 {
     now.0.as_second() - wait.since.0.as_second()
 }
 
+/// The condition `UpdatePending`: whether the pods still lack the settings of this operator version.
 fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> ConditionUpdate {
-    let own = &plan.cluster.operator_version;
+    let version = &plan.cluster.operator_version;
     if let Some(update) = &plan.update {
         let from = update.from.as_deref().unwrap_or("an earlier version");
         let (reason, why) = match &update.waits {
@@ -522,22 +570,25 @@ fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) 
             None => (WAITS_FOR_TURN, "other clusters come first"),
         };
         let message = format!(
-            "the pods keep the settings of operator {from} until their update to {own}: {why}"
+            "the pods keep the settings of operator {from} until their update to {version}: {why}"
         );
         return ConditionUpdate::new(UPDATE_PENDING, true, reason, message);
     }
-    let mut before = previous.iter().flat_map(|status| &status.conditions);
-    let was_updating = before.any(|c| c.type_ == UPDATE_PENDING && c.reason == UPDATING);
-    // An update that was rolled back must not go on with the next cluster.
-    let is_done = plan.is_converged()
-        && plan
-            .refusals
-            .iter()
-            .all(|r| r.reason != RefusalReason::RolledBack);
+
+    let mut previous_conditions = previous.iter().flat_map(|status| &status.conditions);
+    let was_updating =
+        previous_conditions.any(|c| c.type_ == UPDATE_PENDING && c.reason == UPDATING);
+    // An update that was rolled back stays unfinished, so that it does not reach the next cluster.
+    let is_rolled_back = plan
+        .refusals
+        .iter()
+        .any(|refusal| refusal.reason == RefusalReason::RolledBack);
+    let is_done = plan.is_converged() && !is_rolled_back;
     if (plan.takes_update || was_updating) && !is_done {
-        return updating(own);
+        return updating(version);
     }
-    let message = format!("the pods have the settings of operator {own}");
+
+    let message = format!("the pods have the settings of operator {version}");
     ConditionUpdate::new(UPDATE_PENDING, false, "UpToDate", message)
 }
 
@@ -546,9 +597,9 @@ fn updating(version: &str) -> ConditionUpdate {
     ConditionUpdate::new(UPDATE_PENDING, true, UPDATING, message)
 }
 
-/// Whether the update that a status reports as begun is the one to this version.
+/// Whether a status reports that the update to this operator version has begun.
 pub fn is_updating_to(status: Option<&RocketClusterStatus>, version: &str) -> bool {
-    find(status, UPDATE_PENDING).is_some_and(|own| own.message == updating(version).message)
+    find(status, UPDATE_PENDING).is_some_and(|pending| pending.message == updating(version).message)
 }
 
 /// The last known status, with the note that the update to this version begins now.
@@ -558,13 +609,14 @@ pub fn with_update_started(
     version: &str,
     now: &Time,
 ) -> RocketClusterStatus {
-    let known = previous.cloned().unwrap_or_default();
-    let mut status = with_condition(known, updating(version), generation, previous, now);
+    let last_status = previous.cloned().unwrap_or_default();
+    let mut status = with_condition(last_status, updating(version), generation, previous, now);
     status.operator_version = Some(version.to_owned());
     status
 }
 
-/// The status if the spec cannot be used: the last known status with conditions that say so.
+/// The status of a cluster whose spec is rejected: the last known status, with conditions that say
+/// why.
 pub fn refused(
     operator_version: &str,
     generation: Option<i64>,
@@ -573,7 +625,7 @@ pub fn refused(
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> RocketClusterStatus {
-    let says = vec![
+    let updates = vec![
         ConditionUpdate::new(READY, false, reason, message),
         ConditionUpdate::new(
             PROGRESSING,
@@ -584,16 +636,18 @@ pub fn refused(
         ConditionUpdate::new(DEGRADED, true, reason, message),
         ConditionUpdate::new(STALLED, true, reason, message),
     ];
+
     let status = RocketClusterStatus {
         observed_generation: generation,
         operator_version: Some(operator_version.to_owned()),
-        conditions: conditions(says, generation, previous, now),
+        conditions: conditions(updates, generation, previous, now),
         ..previous.cloned().unwrap_or_default()
     };
     with_unknown_availability(status, generation, previous, now)
 }
 
-/// The operator has not asked the servers, which may well be serving clients.
+/// Sets `Available` to `Unknown`: the operator has not queried the servers, which may well be
+/// serving clients.
 fn with_unknown_availability(
     mut status: RocketClusterStatus,
     generation: Option<i64>,
@@ -607,52 +661,55 @@ fn with_unknown_availability(
 
 fn unknown_availability(generation: Option<i64>, before: &[Condition], now: &Time) -> Condition {
     let message = "the operator has not asked the servers; the condition Ready says why";
-    let says = ConditionUpdate::new(AVAILABLE, false, "NotObserved", message);
-    unknown_condition(says, generation, before, now)
+    let update = ConditionUpdate::new(AVAILABLE, false, "NotObserved", message);
+    unknown_condition(update, generation, before, now)
 }
 
 /// The reason of the conditions of an object that the operator cannot read.
 pub const NOT_READABLE: &str = "NotReadable";
 
-/// The conditions of an object of any kind that cannot be read: those in `before`, with a false
-/// `Ready` and a true `Stalled`. A cluster also becomes `Degraded`, and nothing is known of whether
-/// it is `Available`.
+/// The conditions of an object of any kind that the operator cannot parse.
+///
+/// They are the conditions in `before`, with `Ready` false and `Stalled` true. A cluster also
+/// becomes `Degraded`, and its `Available` becomes `Unknown`.
 pub fn unreadable_conditions(
     before: &[Condition],
     generation: Option<i64>,
     message: &str,
     now: &Time,
 ) -> Vec<Condition> {
-    let says = [(READY, false), (STALLED, true)].map(|(kind, status)| {
-        let says = ConditionUpdate::new(kind, status, NOT_READABLE, message);
-        condition(says, generation, before, now)
+    let readiness = [(READY, false), (STALLED, true)].map(|(kind, status)| {
+        let update = ConditionUpdate::new(kind, status, NOT_READABLE, message);
+        condition(update, generation, before, now)
     });
-    // Deployment tools would go on waiting while `Reconciling` is there.
-    let stays = |old: &&Condition| ![READY, STALLED, RECONCILING].contains(&old.type_.as_str());
+
+    // `Reconciling` is removed, because deployment tools would keep waiting while it is there.
+    let is_kept = |old: &&Condition| ![READY, STALLED, RECONCILING].contains(&old.type_.as_str());
     let others = before
         .iter()
-        .filter(stays)
+        .filter(is_kept)
         .map(|old| match old.type_.as_str() {
             DEGRADED => {
-                let says = ConditionUpdate::new(DEGRADED, true, NOT_READABLE, message);
-                condition(says, generation, before, now)
+                let update = ConditionUpdate::new(DEGRADED, true, NOT_READABLE, message);
+                condition(update, generation, before, now)
             }
             AVAILABLE => unknown_availability(generation, before, now),
             _ => old.clone(),
         });
-    says.into_iter().chain(others).collect()
+
+    readiness.into_iter().chain(others).collect()
 }
 
 /// A step that failed.
 pub struct ReconcileFailure<'a> {
     pub reason: &'a str,
     pub message: &'a str,
-    /// The next attempt fails as well, until the user does something.
+    /// Whether every retry will fail as well, until the user does something.
     pub only_user: bool,
 }
 
 /// A status in which `Ready` and `Degraded` say which step failed. `observed` is the result of
-/// [`status`], if the reconcile has come so far.
+/// [`status`], if the reconcile got that far.
 pub fn failed(
     operator_version: &str,
     observed: Option<RocketClusterStatus>,
@@ -666,43 +723,48 @@ pub fn failed(
         message,
         only_user,
     } = *failure;
-    let was_refused = find(observed.as_ref(), STALLED)
+    let stalled_by_plan = find(observed.as_ref(), STALLED)
         .map(|stalled| ConditionUpdate::new(STALLED, true, &stalled.reason, &stalled.message));
     let mut status = observed.unwrap_or_else(|| {
         let last = previous.cloned().unwrap_or_default();
         with_unknown_availability(last, generation, previous, now)
     });
+
     let why_not = if only_user && !is_in_grace_period(reason, previous, now) {
         ConditionUpdate::new(STALLED, true, reason, message)
     } else {
-        was_refused.unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
+        stalled_by_plan.unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
     };
     status
         .conditions
         .retain(|c| ![RECONCILING, STALLED].contains(&c.type_.as_str()));
-    for says in [
+    for update in [
         ConditionUpdate::new(READY, false, reason, message),
         ConditionUpdate::new(DEGRADED, true, reason, message),
         why_not,
     ] {
-        status = with_condition(status, says, generation, previous, now);
+        status = with_condition(status, update, generation, previous, now);
     }
+
     // Deployment tools ignore the conditions of a generation that was not observed.
     status.observed_generation = generation;
-    // The plan counts as applied only if all of its steps have succeeded.
+    // A spec is reported as applied only if all steps of its plan have succeeded.
     status.applied_spec_hash = previous.and_then(|last| last.applied_spec_hash.clone());
-    // Otherwise other clusters would wait for this one.
+
+    // Leave the upgrade queue, so that other clusters do not wait for this one.
     for condition in &mut status.conditions {
         if condition.reason == WAITS_FOR_TURN {
             condition.reason = "NotReady".to_owned();
         }
     }
+
     status.operator_version = Some(operator_version.to_owned());
     status
 }
 
-/// Whether another controller may still solve the problem: cert-manager delivers a Secret, or
-/// Kubernetes finishes the deletion of an object whose fields cannot be changed.
+/// Whether it is too early for `Stalled`, because another controller may still solve the problem:
+/// cert-manager may deliver a Secret, or Kubernetes may finish deleting an object with immutable
+/// fields.
 fn is_in_grace_period(reason: &str, previous: Option<&RocketClusterStatus>, now: &Time) -> bool {
     let degraded = find(previous, DEGRADED).filter(|c| c.status == "True");
     let since = degraded.map_or(now, |c| &c.last_transition_time);
@@ -712,17 +774,18 @@ fn is_in_grace_period(reason: &str, previous: Option<&RocketClusterStatus>, now:
 
 fn with_condition(
     mut status: RocketClusterStatus,
-    says: ConditionUpdate,
+    update: ConditionUpdate,
     generation: Option<i64>,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> RocketClusterStatus {
     let before = previous.map_or(&[][..], |status| &status.conditions);
-    set_condition(&mut status, condition(says, generation, before, now));
+    set_condition(&mut status, condition(update, generation, before, now));
     status
 }
 
-/// A condition keeps its place, because another order would be another write.
+/// Adds or replaces a condition. An existing one keeps its position, because a change of the order
+/// would cause another write.
 fn set_condition(status: &mut RocketClusterStatus, new: Condition) {
     match status.conditions.iter_mut().find(|c| c.type_ == new.type_) {
         Some(old) => *old = new,
@@ -731,96 +794,107 @@ fn set_condition(status: &mut RocketClusterStatus, new: Condition) {
 }
 
 fn conditions(
-    says: Vec<ConditionUpdate>,
+    updates: Vec<ConditionUpdate>,
     generation: Option<i64>,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Vec<Condition> {
     let before = previous.map_or(&[][..], |status| &status.conditions);
-    says.into_iter()
-        .map(|say| condition(say, generation, before, now))
+    updates
+        .into_iter()
+        .map(|update| condition(update, generation, before, now))
         .collect()
 }
 
-/// The condition as it is stored. `before` has the conditions of the last status.
+/// Turns an update into the condition that is stored. It keeps the transition time from `before`,
+/// the conditions of the previous status, if its status has not changed.
 pub(crate) fn condition(
-    says: ConditionUpdate,
+    update: ConditionUpdate,
     generation: Option<i64>,
     before: &[Condition],
     now: &Time,
 ) -> Condition {
-    let truth = if says.status { "True" } else { "False" };
-    stored_condition(says, truth, generation, before, now)
+    let status = if update.status { "True" } else { "False" };
+    stored_condition(update, status, generation, before, now)
 }
 
-/// The same with the status `Unknown`.
+/// Like [`condition`], but with the status `Unknown`.
 fn unknown_condition(
-    says: ConditionUpdate,
+    update: ConditionUpdate,
     generation: Option<i64>,
     before: &[Condition],
     now: &Time,
 ) -> Condition {
-    stored_condition(says, "Unknown", generation, before, now)
+    stored_condition(update, "Unknown", generation, before, now)
 }
 
 fn stored_condition(
-    says: ConditionUpdate,
-    truth: &str,
+    update: ConditionUpdate,
+    status: &str,
     generation: Option<i64>,
     before: &[Condition],
     now: &Time,
 ) -> Condition {
-    let same = before
+    let unchanged = before
         .iter()
-        .find(|c| c.type_ == says.kind && c.status == truth);
+        .find(|c| c.type_ == update.kind && c.status == status);
     Condition {
-        type_: says.kind.to_owned(),
-        status: truth.to_owned(),
-        reason: says.reason,
-        message: says.message.chars().take(MAX_MESSAGE_CHARS).collect(),
+        type_: update.kind.to_owned(),
+        status: status.to_owned(),
+        reason: update.reason,
+        message: update.message.chars().take(MAX_MESSAGE_CHARS).collect(),
         observed_generation: generation,
-        last_transition_time: same.map_or_else(|| now.clone(), |c| c.last_transition_time.clone()),
+        last_transition_time: unchanged
+            .map_or_else(|| now.clone(), |c| c.last_transition_time.clone()),
     }
 }
 
-fn healthy(
+/// Checks the health of a pod, and for a broker also its standing in its group.
+fn check_pod_health(
     observed: &ObservedCluster,
-    wanted: &DesiredPod,
+    desired: &DesiredPod,
     groups: &[ObservedBrokerGroup],
 ) -> Result<(), UnhealthyPod> {
-    let group = (wanted.component == ClusterComponent::Broker)
-        .then(|| groups.iter().find(|group| group.group == wanted.group))
-        .flatten();
-    check_healthy(observed, wanted, group)
+    let group = if desired.component == ClusterComponent::Broker {
+        groups.iter().find(|group| group.group == desired.group)
+    } else {
+        None
+    };
+    check_healthy(observed, desired, group)
 }
 
-/// The current waits: pods, and the next step if it waits for something else. A wait that was there
-/// before keeps its start. One row is left for the console.
+/// The rows of `status.waiting`: one for each unhealthy pod, and one for the next step if that
+/// waits for something else. The caller may add one more row for the console.
 fn waits(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
-    unwell: &[(&DesiredPod, String)],
+    unhealthy: &[(&DesiredPod, String)],
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Vec<ClusterWaitStatus> {
-    // There is no wait if the cluster is paused or the change was refused.
-    let step = plan.waiting.message().filter(|step| {
-        !plan.cluster.paused && !plan.held && unwell.iter().all(|(_, why)| why != step)
-    });
-    // If the message of a step changes, there was progress.
-    let step = step.map(|step| {
-        let what = step.chars().take(MAX_MESSAGE_CHARS).collect();
-        wait(what, step, previous, now)
-    });
-    let pods = unwell.iter();
-    let mut all = Vec::from_iter(pods.map(|(w, why)| wait(w.pod.clone(), why, previous, now)));
-    bounds::truncate_pod_waits(&mut all, observed);
-    all.extend(step);
-    all
+    let mut rows: Vec<ClusterWaitStatus> = unhealthy
+        .iter()
+        .map(|(desired, why)| wait(desired.pod.clone(), why, previous, now))
+        .collect();
+    bounds::truncate_pod_waits(&mut rows, observed);
+
+    // There is no next step if the cluster is paused or the change was refused.
+    let has_next_step = !plan.cluster.paused && !plan.held;
+    if has_next_step
+        && let Some(message) = plan.waiting.message()
+        && unhealthy.iter().all(|(_, why)| why != message)
+    {
+        // The message identifies this wait: if it changes, there was progress, and a new wait begins.
+        let subject = message.chars().take(MAX_MESSAGE_CHARS).collect();
+        rows.push(wait(subject, message, previous, now));
+    }
+
+    rows
 }
 
+/// A row of `status.waiting`. It keeps its start time if the previous status has the same subject.
 fn wait(
-    what: String,
+    subject: String,
     message: &str,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
@@ -828,87 +902,72 @@ fn wait(
     let before = previous
         .iter()
         .flat_map(|status| &status.waiting)
-        .find(|wait| wait.r#for == what);
+        .find(|wait| wait.r#for == subject);
     ClusterWaitStatus {
         since: before.map_or_else(|| now.clone(), |wait| wait.since.clone()),
         message: message.chars().take(MAX_MESSAGE_CHARS).collect(),
-        r#for: what,
+        r#for: subject,
     }
 }
 
-/// Everything that the user has to know: refused changes, failures, and waits that take too long.
+/// The condition `Degraded`: refused changes, failures, and waits that take too long. The first
+/// cause determines its reason. The quorum is checked only for `groups`.
 fn degraded_condition(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
-    wanted: &[DesiredPod],
+    desired: &[DesiredPod],
     groups: &[ObservedBrokerGroup],
     waiting: &[ClusterWaitStatus],
     now: &Time,
 ) -> ConditionUpdate {
     let mut reason = plan.refusals.first().map(|refusal| refusal.reason.as_str());
     let mut sentences: Vec<String> = plan.refusals.iter().map(|r| r.message.clone()).collect();
-    let failing: Vec<&ObservedPod> = wanted
-        .iter()
-        .filter_map(|w| observed.pod(&w.pod).filter(|pod| pod.trouble.is_some()))
-        .collect();
-    // First, so that the command is not cut off.
+
+    // This remedy comes first in the message, so that its command is not truncated.
     if let Some(remedy) = stranded_remedy(&plan.cluster, observed) {
         reason.get_or_insert("VolumesOutOfReach");
         sentences.insert(0, remedy);
     }
-    if !failing.is_empty() {
+
+    let failing_pods: Vec<&ObservedPod> = desired
+        .iter()
+        .filter_map(|pod| observed.pod(&pod.pod))
+        .filter(|pod| pod.trouble.is_some())
+        .collect();
+    for pod in &failing_pods {
         reason.get_or_insert("PodsFailing");
-    }
-    for pod in &failing {
-        let trouble = pod.trouble.as_deref().unwrap_or_default();
-        if pod.is_stranded() {
-            sentences.push(format!("{}: {trouble}", pod.name));
-            continue;
-        }
-        sentences.push(with_remedy(match observed.events.get(&pod.name) {
-            Some(message) => format!("{}: {trouble}: {message}", pod.name),
-            None => format!("{}: {trouble}", pod.name),
-        }));
+        sentences.push(pod_failure_message(observed, pod));
     }
     if let Some(trouble) = console::failure_reason(&plan.cluster, observed) {
         reason.get_or_insert("PodsFailing");
         sentences.push(trouble);
     }
+
     for wait in waiting {
-        let pod = observed.pod(&wait.r#for);
-        if failing.iter().any(|pod| pod.name == wait.r#for) || sentences.contains(&wait.message) {
+        let is_reported = failing_pods.iter().any(|pod| pod.name == wait.r#for)
+            || sentences.contains(&wait.message);
+        if is_reported {
             continue;
         }
-        let message = observed.events.contains_key(&wait.r#for);
-        let known = match pod {
-            None => ("FailedCreate", REFUSED_WAIT_SECONDS),
-            Some(_) => ("PodsFailing", NOT_STARTED_WAIT_SECONDS),
-        };
-        if message && elapsed_seconds(wait, now) >= known.1 {
-            reason.get_or_insert(known.0);
-            sentences.push(with_remedy(wait.message.clone()));
-        } else if elapsed_seconds(wait, now) >= LONG_WAIT_SECONDS {
-            reason.get_or_insert(DEADLINE_EXCEEDED);
-            sentences.push(format!(
-                "for more than {} minutes: {}{}",
-                LONG_WAIT_SECONDS / 60,
-                wait.message,
-                remedy(plan, observed, wanted, &wait.r#for)
-            ));
+        if let Some((cause, sentence)) = overdue_wait(plan, observed, desired, wait, now) {
+            reason.get_or_insert(cause);
+            sentences.push(sentence);
         }
     }
-    // A refusal with the same reason already has the numbers.
+
+    // A refusal with the reason `QuorumAtRisk` already has the numbers.
+    let is_missing = |pod: &str| {
+        waiting
+            .iter()
+            .any(|wait| wait.r#for == pod && elapsed_seconds(wait, now) >= MISSING_WAIT_SECONDS)
+    };
     if reason != Some(RefusalReason::QuorumAtRisk.as_str())
-        && let Some(groups) = groups_at_minimum_quorum(plan, groups, |pod| {
-            waiting
-                .iter()
-                .filter(|wait| wait.r#for == pod)
-                .any(|wait| elapsed_seconds(wait, now) >= MISSING_WAIT_SECONDS)
-        })
+        && let Some(sentence) = groups_at_minimum_quorum(plan, groups, is_missing)
     {
         reason.get_or_insert(RefusalReason::QuorumAtRisk.as_str());
-        sentences.push(groups);
+        sentences.push(sentence);
     }
+
     match reason {
         Some(reason) => ConditionUpdate::new(DEGRADED, true, reason, list(&sentences)),
         None => ConditionUpdate::new(
@@ -920,34 +979,82 @@ fn degraded_condition(
     }
 }
 
-/// What the user can do about a pod that is waited for too long, if the wait itself does not say
-/// it.
-fn remedy(
+/// Says why a pod fails, with its Kubernetes event and a remedy if there are any.
+fn pod_failure_message(observed: &ObservedCluster, pod: &ObservedPod) -> String {
+    let trouble = pod.trouble.as_deref().unwrap_or_default();
+    // All stranded pods share one remedy, which is reported separately.
+    if pod.is_stranded() {
+        return format!("{}: {trouble}", pod.name);
+    }
+
+    with_remedy(match observed.events.get(&pod.name) {
+        Some(event) => format!("{}: {trouble}: {event}", pod.name),
+        None => format!("{}: {trouble}", pod.name),
+    })
+}
+
+/// The reason and message for `Degraded`, if this wait has lasted too long.
+fn overdue_wait(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
-    wanted: &[DesiredPod],
-    pod: &str,
+    desired: &[DesiredPod],
+    wait: &ClusterWaitStatus,
+    now: &Time,
+) -> Option<(&'static str, String)> {
+    let waited_seconds = elapsed_seconds(wait, now);
+
+    // The deadline is shorter if a Kubernetes event explains the wait.
+    let has_event = observed.events.contains_key(&wait.r#for);
+    let (reason, deadline_seconds) = match observed.pod(&wait.r#for) {
+        None => ("FailedCreate", REFUSED_WAIT_SECONDS),
+        Some(_) => ("PodsFailing", NOT_STARTED_WAIT_SECONDS),
+    };
+    if has_event && waited_seconds >= deadline_seconds {
+        return Some((reason, with_remedy(wait.message.clone())));
+    }
+
+    (waited_seconds >= LONG_WAIT_SECONDS).then(|| {
+        let message = format!(
+            "for more than {} minutes: {}{}",
+            LONG_WAIT_SECONDS / 60,
+            wait.message,
+            long_wait_remedy(plan, observed, desired, &wait.r#for)
+        );
+        (DEADLINE_EXCEEDED, message)
+    })
+}
+
+/// What the user can do about a pod whose wait has lasted too long, as a suffix for the wait's
+/// message. It is empty if that message says enough.
+fn long_wait_remedy(
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+    desired_pods: &[DesiredPod],
+    name: &str,
 ) -> String {
-    let Some(wanted) = wanted.iter().find(|w| w.pod == pod) else {
+    let Some(desired) = desired_pods.iter().find(|desired| desired.pod == name) else {
         return String::new();
     };
-    match observed.pod(pod) {
-        None => format!(
+    let Some(pod) = observed.pod(name) else {
+        return format!(
             "; `kubectl describe statefulset {}` shows the reason",
-            wanted.stateful_set
-        ),
-        Some(seen) if seen.ready && seen.server.is_none() && !seen.terminating => {
-            let goes_on = if plan.outdated.iter().any(|o| o.pod == pod) {
-                ", and the rolling restart continues"
-            } else {
-                ""
-            };
-            format!(
-                "; check whether a NetworkPolicy blocks the operator; if its process hangs, `kubectl delete pod {pod}` restarts it{goes_on}"
-            )
-        }
-        Some(_) => String::new(),
+            desired.stateful_set
+        );
+    };
+
+    let is_unreachable = pod.ready && pod.server.is_none() && !pod.terminating;
+    if !is_unreachable {
+        return String::new();
     }
+
+    let outcome = if plan.outdated.iter().any(|outdated| outdated.pod == name) {
+        ", and the rolling restart continues"
+    } else {
+        ""
+    };
+    format!(
+        "; check whether a NetworkPolicy blocks the operator; if its process hangs, `kubectl delete pod {name}` restarts it{outcome}"
+    )
 }
 
 /// Names dledger groups that cannot lose one more member. Kubernetes refuses to evict their pods.
@@ -959,26 +1066,29 @@ fn groups_at_minimum_quorum(
     if plan.member_step().is_some() {
         return None;
     }
+
     let sentences: Vec<String> = groups
         .iter()
         .filter(|group| group.brokers.iter().any(|broker| is_missing(&broker.pod)))
         .filter_map(|group| {
             let elected = group.elected.as_ref()?;
-            let there = elected.active.len();
-            let all = elected.voters.len();
-            let needed = ObservedRaftGroup::quorum(all);
-            (all > 1 && there <= needed && there < all).then(|| {
+            let active = elected.active.len();
+            let voters = elected.voters.len();
+            let needed = ObservedRaftGroup::quorum(voters);
+            (voters > 1 && active <= needed && active < voters).then(|| {
                 format!(
-                    "{there} of the {all} members of {} are up and caught up, and {needed} are needed: none may be stopped or drained until another is back",
+                    "{active} of the {voters} members of {} are up and caught up, and {needed} are needed: none may be stopped or drained until another is back",
                     group.name
                 )
             })
         })
         .collect();
+
     (!sentences.is_empty()).then(|| list(&sentences))
 }
 
-/// `brokers` are the rows of this group.
+/// The row of `status.brokerGroups` for a group. `brokers` are the group's rows of
+/// `status.brokers`.
 fn group_status(
     cluster: &ValidatedClusterSpec,
     group: &ObservedBrokerGroup,
@@ -987,6 +1097,7 @@ fn group_status(
     let master = brokers
         .iter()
         .find(|row| row.role == Some(BrokerStatusRole::Master));
+
     BrokerGroupStatus {
         name: group.name.clone(),
         pool: Some(cluster.broker.pool(group.group).name.clone()).filter(|name| !name.is_empty()),
@@ -1006,43 +1117,49 @@ fn group_status(
 fn broker_status(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
-    wanted: &DesiredPod,
+    desired: &DesiredPod,
     groups: &[ObservedBrokerGroup],
     ready: bool,
 ) -> BrokerStatus {
-    let group = groups.iter().find(|group| group.group == wanted.group);
-    let standing = group.and_then(|group| group.broker(wanted.ordinal));
-    let copies = group.is_some_and(|group| group.brokers.len() > 1);
-    let pod = observed.pod(&wanted.pod);
+    let group = groups.iter().find(|group| group.group == desired.group);
+    let replica = group.and_then(|group| group.broker(desired.ordinal));
+    let is_replicated = group.is_some_and(|group| group.brokers.len() > 1);
+    let pod = observed.pod(&desired.pod);
     let report = pod.and_then(|pod| pod.server.as_ref());
-    let configured_id = configured_role(&plan.cluster, wanted.group, wanted.ordinal)
-        .map(|_| plan.cluster.broker.fixed_id(wanted.group, wanted.ordinal));
+    let configured_id = configured_role(&plan.cluster, desired.group, desired.ordinal)
+        .map(|_| plan.cluster.broker.fixed_id(desired.group, desired.ordinal));
 
     BrokerStatus {
-        name: plan.cluster.broker.name(wanted.group),
-        pod: wanted.pod.clone(),
-        role: standing.and_then(|standing| standing.role),
+        name: plan.cluster.broker.name(desired.group),
+        pod: desired.pod.clone(),
+        role: replica.and_then(|replica| replica.role),
         broker_id: report.and_then(|report| report.broker_id).or(configured_id),
-        in_sync: standing.filter(|_| copies).and_then(|s| s.in_sync),
+        in_sync: if is_replicated {
+            replica.and_then(|replica| replica.in_sync)
+        } else {
+            None
+        },
         address: observed
             .broker_ips
-            .get(&wanted.pod)
+            .get(&desired.pod)
             .map(|ip| host_port(ip, BROKER_PORT)),
         listener_addresses: observed
             .listeners
             .iter()
-            .filter_map(|(name, own)| Some((name.clone(), own.brokers.get(&wanted.pod)?.clone())))
+            .filter_map(|(name, listener)| {
+                Some((name.clone(), listener.brokers.get(&desired.pod)?.clone()))
+            })
             .collect(),
         ready,
         registered: report.is_some_and(|report| report.registered),
-        up_to_date: pod.is_some() && !plan.outdated.iter().any(|o| o.pod == wanted.pod),
+        up_to_date: pod.is_some() && !plan.outdated.iter().any(|o| o.pod == desired.pod),
         version: report.and_then(|report| report.version.clone()),
         config_hash: report.and_then(|report| report.config_hash.clone()),
         placement: placement(pod),
     }
 }
 
-/// Sorts `x-10` behind `x-9`.
+/// A sort key that puts `x-10` after `x-9`.
 fn natural_sort_key(name: &str) -> Vec<(bool, u64, String)> {
     name.split('-')
         .map(|part| match part.parse::<u64>() {

@@ -2,7 +2,7 @@
 //!
 //! The prediction needs only the spec and the status. So the operator's conditions and
 //! `kubectl rocket what-if` agree, and the plugin needs no permission to read Nodes. Pods that are
-//! not ready now count as lost, too.
+//! not ready now are treated as lost, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::names;
 use crate::plan::scaling::TopicSummary;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// What fails as a whole.
+/// A node or a zone, whose pods fail together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FailureDomain {
     Node(String),
@@ -58,7 +58,7 @@ impl fmt::Display for FailureDomain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum MessagesAtRisk {
     Nothing,
-    /// Those that the remaining brokers have not copied yet.
+    /// The messages that the remaining brokers have not replicated yet.
     Newest,
     All,
 }
@@ -99,18 +99,20 @@ pub struct AffectedTopics {
 }
 
 impl LossPrediction {
-    /// What this means for the topics, which are given by `brokerName`.
+    /// The topics that this loss affects. `topics` has the topics of each group, by `brokerName`.
     pub fn affected_topics(
         &self,
         topics: &BTreeMap<String, BTreeMap<String, TopicSummary>>,
     ) -> AffectedTopics {
         let mut affected = AffectedTopics::default();
         let mut writable = BTreeSet::new();
+
         for group in &self.groups {
             for (name, topic) in topics.get(&group.name).into_iter().flatten() {
                 if !group.is_readable {
                     affected.unreadable.insert(name.clone());
                 }
+
                 if topic.write_queues == 0 {
                     continue;
                 }
@@ -124,6 +126,9 @@ impl LossPrediction {
                 }
             }
         }
+
+        // A topic is stopped only if no other group takes its messages. Otherwise an ordered topic
+        // is partly stopped.
         affected.stopped.retain(|name| !writable.contains(name));
         affected
             .partly_stopped
@@ -132,9 +137,9 @@ impl LossPrediction {
     }
 }
 
-/// All name servers and brokers with their places.
+/// The pod names of all name servers and brokers, with their nodes and zones.
 pub fn placements(status: &RocketClusterStatus) -> impl Iterator<Item = (&String, &PodPlacement)> {
-    let name_servers = status.name_servers.iter().flat_map(|all| &all.pods);
+    let name_servers = status.name_servers.iter().flat_map(|servers| &servers.pods);
     let brokers = status.brokers.iter().map(|row| (&row.pod, &row.placement));
     name_servers
         .map(|row| (&row.pod, &row.placement))
@@ -147,11 +152,12 @@ pub fn predict(
     status: &RocketClusterStatus,
     lost: &FailureDomain,
 ) -> LossPrediction {
-    let all = || status.name_servers.iter().flat_map(|all| &all.pods);
-    let name_servers = all()
+    let name_server_rows = || status.name_servers.iter().flat_map(|servers| &servers.pods);
+    let name_servers = name_server_rows()
         .filter(|row| row.ready && !lost.contains(&row.placement))
         .count();
-    let has_controller = name_servers > all().count() / 2;
+    let has_controller = name_servers > name_server_rows().count() / 2;
+
     // The rows are sorted by group.
     let groups = status.brokers.chunk_by(|a, b| a.name == b.name);
     LossPrediction {
@@ -166,6 +172,8 @@ pub fn predict(
     }
 }
 
+/// What the group with the rows `brokers` can do after the loss. `has_controller` says whether a
+/// majority of the name servers is left.
 fn predict_group(
     cluster: &ValidatedClusterSpec,
     brokers: &[BrokerStatus],
@@ -174,49 +182,63 @@ fn predict_group(
 ) -> Option<BrokerGroupPrediction> {
     let first = brokers.first()?;
     let group = names::group_of(&first.pod)?;
-    let (gone, left): (Vec<_>, Vec<_>) = brokers
+
+    let (casualties, survivors): (Vec<_>, Vec<_>) = brokers
         .iter()
         .filter(|broker| broker.ready)
         .partition(|broker| lost.contains(&broker.placement));
+
     let is_master = |broker: &&BrokerStatus| broker.role == Some(BrokerStatusRole::Master);
     let is_open = |broker: &&BrokerStatus| !cluster.broker.fenced.contains(&broker.pod);
     let is_sync = cluster.mode == ClusterMode::MasterSlaveSync;
-    // `copies`: the brokers that are sure to have an acknowledged message.
+    // `copies` is the number of brokers that are sure to have an acknowledged message.
     let (takes_sends, is_readable, copies) = match cluster.failover.stage(group) {
         _ if cluster.mode == ClusterMode::DLedger => {
             let majority = brokers.len() / 2 + 1;
-            let has_leader = left.len() >= majority;
-            (has_leader && left.iter().any(is_open), has_leader, majority)
+            let has_leader = survivors.len() >= majority;
+            (
+                has_leader && survivors.iter().any(is_open),
+                has_leader,
+                majority,
+            )
         }
         FailoverStage::On(durability) => {
-            // Without the controller nobody is elected, and the master waits for a lost slave.
-            let keeps_master = left.iter().any(is_master);
-            let goes_on = has_controller || keeps_master && gone.is_empty();
+            // Without the controller there is no election, and the master waits for a lost slave.
+            let keeps_master = survivors.iter().any(is_master);
+            let can_acknowledge = has_controller || (keeps_master && casualties.is_empty());
             let needs_slave = is_sync && durability == DataDurability::Required;
-            (
-                goes_on && left.len() > usize::from(needs_slave) && left.iter().any(is_open),
-                keeps_master || has_controller && !left.is_empty(),
-                if is_sync { gone.len() + left.len() } else { 1 },
-            )
+            let has_enough_brokers = survivors.len() > usize::from(needs_slave);
+
+            let accepts_sends =
+                can_acknowledge && has_enough_brokers && survivors.iter().any(is_open);
+            let has_master = keeps_master || (has_controller && !survivors.is_empty());
+            let copies = if is_sync {
+                casualties.len() + survivors.len()
+            } else {
+                1
+            };
+            (accepts_sends, has_master, copies)
         }
         FailoverStage::Off | FailoverStage::Leaving => {
             let copies = if is_sync { required_copies(cluster) } else { 1 };
-            let master = left.iter().copied().find(is_master);
+            let master = survivors.iter().copied().find(is_master);
             let reads_slaves = !is_set(cluster, "slaveReadEnable", "false");
             (
-                master.as_ref().is_some_and(is_open) && left.len() >= copies,
-                master.is_some() || reads_slaves && !left.is_empty(),
+                master.as_ref().is_some_and(is_open) && survivors.len() >= copies,
+                master.is_some() || (reads_slaves && !survivors.is_empty()),
                 copies,
             )
         }
     };
-    let at_risk = if left.is_empty() && !gone.is_empty() {
+
+    let at_risk = if survivors.is_empty() && !casualties.is_empty() {
         MessagesAtRisk::All
-    } else if gone.iter().any(is_master) && gone.len() >= copies {
+    } else if casualties.iter().any(is_master) && casualties.len() >= copies {
         MessagesAtRisk::Newest
     } else {
         MessagesAtRisk::Nothing
     };
+
     Some(BrokerGroupPrediction {
         name: first.name.clone(),
         takes_sends: takes_sends && !cluster.broker.closed.contains_key(&group),
@@ -225,20 +247,26 @@ fn predict_group(
     })
 }
 
+/// Whether the spec sets this broker key to this value.
 fn is_set(cluster: &ValidatedClusterSpec, key: &str, value: &str) -> bool {
     let given = cluster.broker.config.get(key);
     given.is_some_and(|given| given.trim().eq_ignore_ascii_case(value))
 }
 
-/// The copies without which a synchronous master with a fixed role acknowledges nothing.
+/// The number of copies that a synchronous master with a fixed role needs to acknowledge a message.
 fn required_copies(cluster: &ValidatedClusterSpec) -> usize {
     let number = |key: &str| cluster.broker.config.get(key)?.trim().parse().ok();
     let adapts = is_set(cluster, "enableAutoInSyncReplicas", "true");
-    let asked = [
-        number("minInSyncReplicas"),
-        number("inSyncReplicas").filter(|_| !adapts),
-    ];
-    asked.into_iter().flatten().fold(2, usize::max)
+    let in_sync_replicas = if adapts {
+        None
+    } else {
+        number("inSyncReplicas")
+    };
+
+    [number("minInSyncReplicas"), in_sync_replicas]
+        .into_iter()
+        .flatten()
+        .fold(2, usize::max)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 /// A message names at most this many pods; the others are counted.
 pub(crate) const MAX_LISTED_PODS: usize = 5;
 
-/// The first sentences, and the number of the others.
+/// Joins the first [`MAX_LISTED_PODS`] sentences, and appends the number of the others.
 pub(crate) fn list(sentences: &[String]) -> String {
     let mut text = sentences
         .iter()

@@ -2,12 +2,12 @@
 //! `RocketUser`): decides what each broker has to change, and what the status of each object says.
 //!
 //! An object sets only the fields that its spec has; everything else stays as a broker has it. If
-//! several objects have the same name in RocketMQ, the oldest one counts. Topics and groups without
-//! an object are not touched.
+//! several objects have the same name in RocketMQ, the oldest one owns the name. Topics and groups
+//! without an object are not touched.
 //!
-//! There are no finalizers, so nobody waits for the operator when an object is deleted. Instead,
-//! the operator notes the names that are to be deleted with their objects, and looks for those that
-//! have no object any more.
+//! There are no finalizers, so deleting an object never waits for the operator. Instead, the
+//! operator keeps *notes*: the names that are to be deleted together with their objects. It deletes
+//! a noted name from the brokers when the name no longer has an object.
 
 pub mod accounts;
 mod patch;
@@ -59,7 +59,7 @@ pub enum MetadataResourceKind {
 }
 
 impl MetadataResourceKind {
-    /// For messages.
+    /// The name of this kind in status messages.
     pub fn noun(self) -> &'static str {
         match self {
             Self::Topic => "topic",
@@ -77,6 +77,7 @@ impl MetadataResourceKind {
         }
     }
 
+    /// The spec field that holds the name in RocketMQ.
     fn name_field(self) -> &'static str {
         match self {
             Self::Topic => "spec.topic",
@@ -86,7 +87,7 @@ impl MetadataResourceKind {
     }
 }
 
-/// An object that stands for a topic or a consumer group.
+/// An object that stands for a topic, a consumer group or a user.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DesiredMetadata {
     /// `metadata.name`.
@@ -108,17 +109,18 @@ pub struct DesiredMetadata {
     pub when_deleted: VolumeRetentionPolicy,
     /// The Secret that the operator writes for a user. Its password becomes part of the patch.
     pub secret: Option<String>,
-    /// Where that password comes from, unless the operator makes it.
+    /// The Secret from which a user's password comes; `None` if the operator generates the
+    /// password.
     pub password_secret: Option<PasswordSecretReference>,
     pub options: UserSecretOptions,
     pub problem: Option<MetadataProblem>,
     pub status: Option<MetadataResourceStatus>,
 }
 
-/// Why an object cannot become ready, whatever the brokers do. Each has a sentence.
+/// Why an object cannot become ready, whatever the brokers do. Each variant holds a status message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetadataProblem {
-    /// Another program may still deliver it.
+    /// A Secret is missing, but another controller may still deliver it.
     WaitsForSecret(String),
     SecretNotUsable(String),
     /// A tenant asks for what it may not have.
@@ -128,7 +130,7 @@ pub enum MetadataProblem {
 }
 
 impl MetadataProblem {
-    /// The condition that is true meanwhile, its reason and its message.
+    /// The condition that is true while the problem lasts, with its reason and message.
     fn parts(&self) -> (&'static str, &'static str, &str) {
         match self {
             Self::WaitsForSecret(message) => (RECONCILING, "WaitsForSecret", message),
@@ -144,10 +146,10 @@ impl MetadataProblem {
     }
 
     fn conditions(&self) -> Vec<ConditionUpdate> {
-        let (outlook, reason, message) = self.parts();
+        let (kind, reason, message) = self.parts();
         vec![
             ConditionUpdate::new(READY, false, reason, message),
-            ConditionUpdate::new(outlook, true, reason, message),
+            ConditionUpdate::new(kind, true, reason, message),
         ]
     }
 }
@@ -185,6 +187,7 @@ impl MetadataCustomResource for RocketTopic {
             CleanupPolicy::Delete => DELETE,
             CleanupPolicy::Compaction => COMPACTION,
         });
+
         let patch = MetadataPatch::Topic(TopicPatch {
             queues: spec.queues,
             perm: permission,
@@ -197,6 +200,7 @@ impl MetadataCustomResource for RocketTopic {
             lite_expiration_minutes: spec.lite_topic_expiration.map(expiration_minutes),
             quota: spec.quota.as_ref().map(Quota::from),
         });
+
         declaration(
             &self.metadata,
             &spec.cluster_ref,
@@ -245,6 +249,7 @@ impl MetadataCustomResource for RocketConsumerGroup {
     }
 }
 
+/// The parts of a [`DesiredMetadata`] that all kinds of objects have.
 fn declaration(
     meta: &ObjectMeta,
     cluster: &ClusterReference,
@@ -289,8 +294,10 @@ impl MetadataCustomResource for RocketUser {
             permissions: Some(permissions(spec)),
             quota: spec.quota.as_ref().map(Quota::from),
         });
+
         let object = self.metadata.name.as_deref().unwrap_or_default();
         let secret = spec.binding_secret_ref.clone().map(|secret| secret.name);
+
         DesiredMetadata {
             secret: Some(secret.unwrap_or_else(|| names::user_secret(object))),
             password_secret: spec.password_secret_ref.clone(),
@@ -317,7 +324,8 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
     } else {
         vec![TOOLS_GROUP.to_owned()]
     };
-    let mut all = BTreeMap::new();
+
+    let mut entries = BTreeMap::new();
     for (names, kind, action) in [
         (&spec.publish, "Topic", "Pub"),
         (&spec.consume, "Topic", "Sub"),
@@ -330,7 +338,7 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
         (&tools, "Group", "Sub"),
     ] {
         for name in names {
-            let entry = all
+            let entry = entries
                 .entry(format!("{kind}:{name}"))
                 .or_insert_with_key(|resource| PolicyEntryInfo {
                     resource: resource.clone(),
@@ -342,6 +350,8 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
             }
         }
     }
+
+    // An explicit permission replaces whatever the lists above grant on the same resource.
     for permission in &spec.permissions {
         let entry = PolicyEntryInfo {
             resource: permission.resource.clone(),
@@ -353,24 +363,28 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
             decision: permission.decision.as_str().to_owned(),
             source_ips: permission.source_ips.clone(),
         };
-        all.insert(permission.resource.clone(), entry);
+        entries.insert(permission.resource.clone(), entry);
     }
-    all.into_values().collect()
+
+    entries.into_values().collect()
 }
 
-/// The cluster of an object that cannot be read, and what stands in for the object: it owns the
-/// name and keeps what is recorded about it, but changes nothing. `None` if not even the cluster
-/// and the name can be read.
+/// Builds a stand-in for an object that cannot be parsed, and returns it with the object's cluster.
+///
+/// The placeholder owns the name and keeps what is recorded about it, but changes nothing. Returns
+/// `None` if not even the cluster and the name can be parsed.
 pub fn placeholder<K: MetadataCustomResource + DeserializeOwned>(
     metadata: &ObjectMeta,
     spec: &Value,
 ) -> Option<(ClusterReference, DesiredMetadata)> {
     let name = K::KIND.name_field().strip_prefix("spec.")?;
-    let mut known = json!({"clusterRef": spec["clusterRef"], name: spec[name]});
+    let mut minimal_spec = json!({"clusterRef": spec["clusterRef"], name: spec[name]});
     if spec["whenDeleted"] == json!(VolumeRetentionPolicy::Delete) {
-        known["whenDeleted"] = spec["whenDeleted"].clone();
+        minimal_spec["whenDeleted"] = spec["whenDeleted"].clone();
     }
-    let object: K = serde_json::from_value(json!({"metadata": metadata, "spec": known})).ok()?;
+
+    let object: K =
+        serde_json::from_value(json!({"metadata": metadata, "spec": minimal_spec})).ok()?;
     let declaration = DesiredMetadata {
         is_placeholder: true,
         ..object.declaration()
@@ -388,7 +402,7 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
         has_new_claim: false,
         is_placeholder: false,
         uid: None,
-        // This makes it the oldest.
+        // Without a creation time, it ranks before all objects.
         created: None,
         generation: None,
         name: name.to_owned(),
@@ -413,7 +427,8 @@ impl DesiredMetadata {
         (self.namespace.clone(), self.object.clone())
     }
 
-    /// Of several objects with one name in RocketMQ, the lowest counts.
+    /// Orders objects that have the same name in RocketMQ. The one with the lowest rank owns the
+    /// name.
     fn rank(&self) -> (bool, Option<&Time>, &str) {
         (self.is_tenant, self.created.as_ref(), &self.object)
     }
@@ -426,21 +441,23 @@ impl DesiredMetadata {
     }
 }
 
-/// A broker group, as far as objects are concerned.
+/// A broker group, with its topics, consumer groups or users.
 #[derive(Clone, Debug)]
 pub struct BrokerGroupMetadata {
     /// The broker name.
     pub name: String,
-    /// What its master has under the names of the objects and notes, or why it cannot be read.
+    /// The master's entries for the names of the objects and notes, or why they cannot be read.
     pub table: Result<BrokerMetadataTable, String>,
     /// For the topics of [`shrinking`]: the number of queues up to the last one that has messages.
     pub in_use: BTreeMap<String, i32>,
-    /// It is being removed, so nothing new is created there.
+    /// The group is being removed, so nothing new is created on it.
     pub leaves: bool,
-    /// The status that lists it is behind the spec, so the cluster is about to have other groups.
+    /// The cluster status that lists this group lags behind the spec, so the set of groups may be
+    /// about to change.
     pub is_outdated: bool,
-    /// The ordered topics that belong here, and those that do not: see [`place_ordered_topics`].
+    /// The ordered topics that belong on this group; see [`place_ordered_topics`].
     pub placed: BTreeSet<String>,
+    /// The ordered topics that must stay off this group.
     pub without: BTreeSet<String>,
 }
 
@@ -462,11 +479,11 @@ impl BrokerGroupMetadata {
     }
 }
 
-/// What has to be done.
+/// The changes that make the brokers match the objects.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MetadataReconcilePlan {
-    /// The names that are deleted when their objects are gone. They have to be noted before
-    /// anything is changed.
+    /// The names to delete when their objects are gone. They must be stored before anything is
+    /// changed.
     pub notes: BTreeSet<String>,
     pub changes: Vec<PlannedMetadataChange>,
     pub deletions: Vec<PlannedMetadataDeletion>,
@@ -478,7 +495,7 @@ pub struct PlannedMetadataChange {
     /// The broker name.
     pub broker: String,
     pub name: String,
-    /// `None` if the broker does not have it.
+    /// The broker's current entry; `None` if it has none.
     pub before: Option<BrokerMetadataEntry>,
     pub after: BrokerMetadataEntry,
 }
@@ -489,7 +506,7 @@ pub struct PlannedMetadataDeletion {
     pub name: String,
     /// The broker names that have it.
     pub brokers: Vec<String>,
-    /// Whether all brokers can be asked. Otherwise it stays noted.
+    /// Whether all broker groups could be queried. Otherwise the name stays in the notes.
     pub everywhere: bool,
 }
 
@@ -501,40 +518,23 @@ pub fn plan(
     noted: &BTreeSet<String>,
 ) -> MetadataReconcilePlan {
     let mut owners = owners(declarations);
-    // It must not keep the account of a deleted object alive, nor take another one along.
+    // A user without an account must neither keep the account of a deleted object alive, nor have
+    // another user's account deleted together with it.
     owners.retain(|_, owner| !owner.lacks_account());
+
+    // Create and update what has an object.
     let mut plan = MetadataReconcilePlan::default();
     for (name, owner) in owners.iter().filter(|(_, owner)| !owner.is_placeholder) {
         if owner.when_deleted == VolumeRetentionPolicy::Delete {
             plan.notes.insert((*name).to_owned());
         }
-        for broker in brokers {
-            let Ok(table) = &broker.table else { continue };
-            let before = table.get(*name);
-            // Until a group is gone, consumers read from it.
-            let is_left_out = broker.leaves
-                && kind != MetadataResourceKind::User
-                && !broker.placed.contains(*name)
-                || broker.without.contains(*name)
-                || awaits_all_groups(owner, brokers);
-            let is_impossible = owner.lacks_password() && before.is_none()
-                || owner.patch.conflicting_cleanup_policy(before).is_some();
-            if before.is_none() && is_left_out || is_impossible {
-                continue;
-            }
-            let in_use = broker.in_use.get(*name).copied();
-            let base = before.or_else(|| template(brokers, name));
-            let after = owner.patch.apply(name, base, in_use);
-            if before != Some(&after) {
-                plan.changes.push(PlannedMetadataChange {
-                    broker: broker.name.clone(),
-                    name: (*name).to_owned(),
-                    before: before.cloned(),
-                    after,
-                });
-            }
-        }
+        let changes = brokers
+            .iter()
+            .filter_map(|broker| plan_change(kind, owner, broker, brokers));
+        plan.changes.extend(changes);
     }
+
+    // Delete what is noted and no longer has an object.
     for name in noted {
         let owner = owners.get(accounts::split(name).0);
         if let Some(owner) = owner.filter(|owner| owner.is_placeholder) {
@@ -546,19 +546,61 @@ pub fn plan(
         if owners.contains_key(name.as_str()) {
             continue;
         }
+
+        let holders = brokers.iter().filter(|broker| broker.row(name).is_some());
         plan.notes.insert(name.clone());
-        let has = |broker: &&BrokerGroupMetadata| broker.row(name).is_some();
         plan.deletions.push(PlannedMetadataDeletion {
             name: name.clone(),
-            brokers: brokers.iter().filter(has).map(|b| b.name.clone()).collect(),
+            brokers: holders.map(|broker| broker.name.clone()).collect(),
             everywhere: brokers.iter().all(|broker| broker.table.is_ok()),
         });
     }
+
     plan
 }
 
-/// The oldest object of each name; those of tenants come last. Objects of the same second are
-/// ordered by their names.
+/// The change that makes one broker group match an object. Returns `None` if no change is needed,
+/// or if none is possible now.
+fn plan_change(
+    kind: MetadataResourceKind,
+    owner: &DesiredMetadata,
+    broker: &BrokerGroupMetadata,
+    all_brokers: &[BrokerGroupMetadata],
+) -> Option<PlannedMetadataChange> {
+    let name = &owner.name;
+    let before = broker.table.as_ref().ok()?.get(name);
+    if owner.patch.conflicting_cleanup_policy(before).is_some() {
+        return None;
+    }
+
+    if before.is_none() {
+        // A group that is being removed still gets users, because consumers read from it until it
+        // is gone.
+        let is_too_late =
+            broker.leaves && kind != MetadataResourceKind::User && !broker.placed.contains(name);
+        let is_excluded = is_too_late || broker.without.contains(name);
+        if is_excluded || awaits_all_groups(owner, all_brokers) || owner.lacks_password() {
+            return None;
+        }
+    }
+
+    let in_use = broker.in_use.get(name).copied();
+    let base = before.or_else(|| template(all_brokers, name));
+    let after = owner.patch.apply(name, base, in_use);
+    if before == Some(&after) {
+        return None;
+    }
+
+    Some(PlannedMetadataChange {
+        broker: broker.name.clone(),
+        name: name.clone(),
+        before: before.cloned(),
+        after,
+    })
+}
+
+/// The object that owns each name. That is the oldest one, except that the cluster's own namespace
+/// wins over tenants. Objects that were created in the same second are ordered by their names.
 pub fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> {
     let mut owners: BTreeMap<&str, &DesiredMetadata> = BTreeMap::new();
     for declaration in declarations {
@@ -570,15 +612,15 @@ pub fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetada
     owners
 }
 
-/// The topics that have more queues to read than their objects ask for. Before these queues are
-/// taken away, somebody has to find out which of them still have messages.
+/// The topics that have more read queues than their objects ask for. Before these queues are
+/// removed, the caller has to find out which of them still have messages.
 pub fn shrinking(declarations: &[DesiredMetadata], table: &BrokerMetadataTable) -> Vec<String> {
     let shrinks = |(name, owner): (&str, &DesiredMetadata)| {
-        let wanted = owner.patch.queues()?;
-        let there = table.get(name)?.as_topic()?;
-        // Producers still write to them otherwise.
-        let no_more_writes = there.write_queue_nums <= wanted;
-        (no_more_writes && there.read_queue_nums > wanted).then(|| name.to_owned())
+        let desired_queues = owner.patch.queues()?;
+        let topic = table.get(name)?.as_topic()?;
+        // While there are more write queues, producers still write to the surplus queues.
+        let no_more_writes = topic.write_queue_nums <= desired_queues;
+        (no_more_writes && topic.read_queue_nums > desired_queues).then(|| name.to_owned())
     };
     owners(declarations)
         .into_iter()
@@ -589,8 +631,7 @@ pub fn shrinking(declarations: &[DesiredMetadata], table: &BrokerMetadataTable) 
 /// Why a change was not made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataChangeFailure {
-    /// The broker has answered that it does not make this change. Otherwise the next attempt may
-    /// work.
+    /// The broker has rejected this change. If this is false, a retry may succeed.
     pub refused: bool,
     pub why: String,
 }
@@ -602,43 +643,49 @@ pub type MetadataChangeFailures = BTreeMap<(String, String), MetadataChangeFailu
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataReconcileBlocker {
     pub reason: &'static str,
-    /// A sentence.
+    /// A sentence for the status.
     pub message: String,
 }
 
 impl MetadataReconcileBlocker {
-    /// Whether the cluster is paused, hibernated or refused, which lasts until a person ends it.
+    /// Whether the cluster is paused or hibernated, or its spec is rejected. Only the user can end
+    /// that.
     pub fn is_stopped_by_user(&self) -> bool {
         [PAUSED, HIBERNATED, INVALID_SPEC, CLUSTER_NOT_READABLE].contains(&self.reason)
     }
 }
 
-/// The status of an object while nothing can be done.
+/// The status of an object while its cluster blocks all changes.
 pub fn blocked_status(
     declaration: &DesiredMetadata,
-    held: &MetadataReconcileBlocker,
+    blocker: &MetadataReconcileBlocker,
     now: &Time,
 ) -> MetadataResourceStatus {
-    let ready = ConditionUpdate::new(READY, false, held.reason, &held.message);
-    let kind = if held.is_stopped_by_user() {
+    let ready = ConditionUpdate::new(READY, false, blocker.reason, &blocker.message);
+    let kind = if blocker.is_stopped_by_user() {
         STALLED
     } else {
         RECONCILING
     };
-    let goes_on = ConditionUpdate::new(kind, true, held.reason, &held.message);
-    // The last known numbers stay.
+    let progress = ConditionUpdate::new(kind, true, blocker.reason, &blocker.message);
+
+    // Keep the last known numbers of groups.
     let last = declaration.status.as_ref();
     let groups = last.and_then(|last| last.ready_broker_groups.zip(last.total_broker_groups));
-    let mut status = status_with(declaration, vec![ready, goes_on], groups, now);
-    // A deletion is recorded only by a plan.
+    let mut status = status_with(declaration, vec![ready, progress], groups, now);
+
+    // `Delete` takes effect only when a plan has noted the name, so it is not reported before.
     if status.when_deleted == Some(VolumeRetentionPolicy::Delete) {
         status.when_deleted = last.and_then(|last| last.when_deleted);
     }
+
     status
 }
 
-/// The status of an object after the changes of a plan were made, other than `failures`. `owners`
-/// is the result of [`owners`].
+/// The status of an object after a plan was carried out.
+///
+/// `failures` are the changes of that plan that were not made. `owners` is the result of
+/// [`owners`].
 pub fn status(
     kind: MetadataResourceKind,
     declaration: &DesiredMetadata,
@@ -647,145 +694,224 @@ pub fn status(
     failures: &MetadataChangeFailures,
     now: &Time,
 ) -> MetadataResourceStatus {
-    let name = &declaration.name;
-    let noun = kind.noun();
-    let owner = owners.get(name.as_str());
-    if let Some(owner) = owner.filter(|owner| owner.id() != declaration.id()) {
-        let other = if owner.is_tenant == declaration.is_tenant {
-            let resource = kind.resource();
-            let object = &owner.object;
-            format!("{resource} {object}, which is older: delete one of the two")
-        } else {
-            "the namespace of the RocketCluster: choose another name".to_owned()
-        };
-        let message = format!(
-            "{}: the {noun} {name} belongs to {other}",
-            kind.name_field()
-        );
-        let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
-        let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);
-        // The account has the password of the other object now.
-        return MetadataResourceStatus {
-            credentials: None,
-            binding: None,
-            ..status_with(declaration, vec![ready, stalled], None, now)
-        };
+    if let Some(owner) = owners.get(declaration.name.as_str())
+        && owner.id() != declaration.id()
+    {
+        return name_conflict_status(kind, declaration, owner, now);
     }
-    let reconciled = |says, groups| MetadataResourceStatus {
+
+    let reconciled = |updates, groups| MetadataResourceStatus {
         credentials: declaration.unrevoked_credentials(),
-        ..status_with(declaration, says, groups, now)
+        ..status_with(declaration, updates, groups, now)
     };
     if let Some(problem) = &declaration.problem {
         return reconciled(problem.conditions(), None);
     }
-    let mut refused = Vec::new();
-    let mut waits = Vec::new();
-    let mut left = Vec::new();
-    if let Some(secret) = &declaration.secret {
-        left.push(format!("its password is in the Secret {secret}"));
+
+    let findings = GroupFindings::collect(kind, declaration, brokers, failures);
+    let groups = (count(findings.ready_groups()), count(findings.total_groups));
+    reconciled(findings.conditions(kind, declaration), Some(groups))
+}
+
+/// The status of an object whose name in RocketMQ belongs to another object, `owner`.
+fn name_conflict_status(
+    kind: MetadataResourceKind,
+    declaration: &DesiredMetadata,
+    owner: &DesiredMetadata,
+    now: &Time,
+) -> MetadataResourceStatus {
+    let owner_and_remedy = if owner.is_tenant == declaration.is_tenant {
+        let resource = kind.resource();
+        let object = &owner.object;
+        format!("{resource} {object}, which is older: delete one of the two")
+    } else {
+        "the namespace of the RocketCluster: choose another name".to_owned()
+    };
+    let message = format!(
+        "{}: the {} {} belongs to {owner_and_remedy}",
+        kind.name_field(),
+        kind.noun(),
+        declaration.name
+    );
+    let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
+    let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);
+
+    // The account has the password of the other object now.
+    MetadataResourceStatus {
+        credentials: None,
+        binding: None,
+        ..status_with(declaration, vec![ready, stalled], None, now)
     }
-    let is_held = awaits_all_groups(declaration, brokers);
-    let brokers: Vec<&BrokerGroupMetadata> =
-        brokers.iter().filter(|broker| !broker.leaves).collect();
-    let mut without = Vec::new();
-    for broker in &brokers {
-        let own = &broker.name;
+}
+
+/// How far the broker groups are with one object. Groups that are being removed are left out.
+#[derive(Default)]
+struct GroupFindings {
+    total_groups: usize,
+    /// A sentence for each group that rejects the object.
+    refusals: Vec<String>,
+    /// A sentence for each group that is expected to get the object later.
+    waits: Vec<String>,
+    /// A sentence for each group that keeps more read queues than the object asks for.
+    surplus_queues: Vec<String>,
+    /// The names of the groups that an ordered topic stays off.
+    excluded_groups: Vec<String>,
+}
+
+impl GroupFindings {
+    fn collect(
+        kind: MetadataResourceKind,
+        declaration: &DesiredMetadata,
+        brokers: &[BrokerGroupMetadata],
+        failures: &MetadataChangeFailures,
+    ) -> Self {
+        let is_creation_held = awaits_all_groups(declaration, brokers);
+        let mut findings = Self::default();
+        for broker in brokers.iter().filter(|broker| !broker.leaves) {
+            findings.total_groups += 1;
+            findings.add_group(kind, declaration, broker, failures, is_creation_held);
+        }
+        findings
+    }
+
+    /// Adds at most one finding about a group. A group that matches the object has none.
+    fn add_group(
+        &mut self,
+        kind: MetadataResourceKind,
+        declaration: &DesiredMetadata,
+        broker: &BrokerGroupMetadata,
+        failures: &MetadataChangeFailures,
+        is_creation_held: bool,
+    ) {
+        let name = &declaration.name;
+        let group = &broker.name;
+
+        // The plan had no change for this group.
         let before = match &broker.table {
             Ok(table) => table.get(name),
             Err(why) => {
-                waits.push(why.clone());
-                continue;
+                self.waits.push(why.clone());
+                return;
             }
         };
         if broker.without.contains(name) {
-            without.push(own.clone());
-            continue;
+            self.excluded_groups.push(group.clone());
+            return;
         }
-        if is_held && before.is_none() {
-            waits.push(format!(
-                "{own} gets an ordered topic only while all groups answer"
+        if is_creation_held && before.is_none() {
+            let sentence = format!("{group} gets an ordered topic only while all groups answer");
+            self.waits.push(sentence);
+            return;
+        }
+        if let Some(policy) = declaration.patch.conflicting_cleanup_policy(before) {
+            self.refusals.push(format!(
+                "spec.cleanupPolicy: {group} has the topic {name} with {policy}, and brokers cannot change it: remove the field, or delete the topic first"
             ));
-            continue;
+            return;
         }
-        if let Some(there) = declaration.patch.conflicting_cleanup_policy(before) {
-            refused.push(format!("spec.cleanupPolicy: {own} has the topic {name} with {there}, and brokers cannot change it: remove the field, or delete the topic first"));
-            continue;
+
+        // The change has failed.
+        if let Some(failure) = failures.get(&(group.clone(), name.clone())) {
+            let noun = kind.noun();
+            let why = &failure.why;
+            if failure.refused {
+                self.refusals
+                    .push(format!("{group} refuses the {noun} {name}: {why}"));
+            } else {
+                self.waits.push(format!("{group} did not answer: {why}"));
+            }
+            return;
         }
-        match failures.get(&(own.clone(), name.clone())) {
-            Some(failure) if failure.refused => {
-                refused.push(format!("{own} refuses the {noun} {name}: {}", failure.why));
-            }
-            Some(failure) => waits.push(format!("{own} did not answer: {}", failure.why)),
-            None => {
-                let in_use = broker.in_use.get(name).copied();
-                let after = declaration.patch.apply(name, before, in_use);
-                let readable = after.as_topic().map_or(0, |topic| topic.read_queue_nums);
-                let asked = declaration.patch.queues().unwrap_or(readable);
-                if readable > asked {
-                    left.push(format!(
-                        "consumers still read {readable} queues of {own}, until the messages in them have expired"
-                    ));
-                }
-            }
+
+        // The group has the object, but a topic that shrinks may keep queues for a while.
+        let in_use = broker.in_use.get(name).copied();
+        let after = declaration.patch.apply(name, before, in_use);
+        let read_queues = after.as_topic().map_or(0, |topic| topic.read_queue_nums);
+        let desired_queues = declaration.patch.queues().unwrap_or(read_queues);
+        if read_queues > desired_queues {
+            self.surplus_queues.push(format!(
+                "consumers still read {read_queues} queues of {group}, until the messages in them have expired"
+            ));
         }
     }
-    let there = brokers.len() - refused.len() - waits.len() - without.len();
-    if !without.is_empty() {
-        left.push(format!(
-            "{} without it, because more queues would change the order of its messages: spec.broker.rebalanceTopics of the RocketCluster can name it",
-            match &without[..] {
-                [one] => format!("{one} stays"),
-                all => format!("{} stay", list(all)),
-            }
-        ));
+
+    /// The number of groups that have the object.
+    fn ready_groups(&self) -> usize {
+        self.total_groups - self.refusals.len() - self.waits.len() - self.excluded_groups.len()
     }
-    let groups = (count(there), count(brokers.len()));
-    let says = if !refused.is_empty() {
-        let message = list(&refused);
-        vec![
-            ConditionUpdate::new(READY, false, "Refused", &message),
-            ConditionUpdate::new(STALLED, true, "Refused", &message),
-        ]
-    } else if !waits.is_empty() {
-        let message = format!(
-            "the {noun} {name} is on {there} of {} broker groups; the others get it as soon as possible: {}",
-            brokers.len(),
-            list(&waits)
+
+    /// The condition `Ready`, and `Stalled` or `Reconciling` if it is false.
+    fn conditions(
+        self,
+        kind: MetadataResourceKind,
+        declaration: &DesiredMetadata,
+    ) -> Vec<ConditionUpdate> {
+        if !self.refusals.is_empty() {
+            let message = list(&self.refusals);
+            return vec![
+                ConditionUpdate::new(READY, false, "Refused", &message),
+                ConditionUpdate::new(STALLED, true, "Refused", &message),
+            ];
+        }
+
+        let summary = format!(
+            "the {} {} is on {} of {} broker groups",
+            kind.noun(),
+            declaration.name,
+            self.ready_groups(),
+            self.total_groups
         );
-        vec![
-            ConditionUpdate::new(READY, false, "WaitsForBrokers", &message),
-            ConditionUpdate::new(RECONCILING, true, "WaitsForBrokers", &message),
-        ]
-    } else {
-        let mut sentences = vec![format!(
-            "the {noun} {name} is on {there} of {} broker groups",
-            brokers.len()
-        )];
-        sentences.extend(left);
+        if !self.waits.is_empty() {
+            let message = format!(
+                "{summary}; the others get it as soon as possible: {}",
+                list(&self.waits)
+            );
+            return vec![
+                ConditionUpdate::new(READY, false, "WaitsForBrokers", &message),
+                ConditionUpdate::new(RECONCILING, true, "WaitsForBrokers", &message),
+            ];
+        }
+
+        let mut sentences = vec![summary];
+        if let Some(secret) = &declaration.secret {
+            sentences.push(format!("its password is in the Secret {secret}"));
+        }
+        sentences.extend(self.surplus_queues);
+        if !self.excluded_groups.is_empty() {
+            let groups_stay = match &self.excluded_groups[..] {
+                [group] => format!("{group} stays"),
+                groups => format!("{} stay", list(groups)),
+            };
+            sentences.push(format!(
+                "{groups_stay} without it, because more queues would change the order of its messages: to add them anyway, list the topic in spec.broker.rebalanceTopics of the RocketCluster"
+            ));
+        }
+
         vec![ConditionUpdate::new(
             READY,
             true,
             "AsAsked",
             list(&sentences),
         )]
-    };
-    reconciled(says, Some(groups))
+    }
 }
 
+/// The status of an object with these conditions. Its credentials and binding stay as they were.
 fn status_with(
     declaration: &DesiredMetadata,
-    says: Vec<ConditionUpdate>,
+    updates: Vec<ConditionUpdate>,
     ready_and_total_groups: Option<(i32, i32)>,
     now: &Time,
 ) -> MetadataResourceStatus {
     let last = declaration.status.as_ref();
     let before = last.map_or(&[][..], |status| &status.conditions);
-    let conditions = says.into_iter();
     let (ready_broker_groups, total_broker_groups) = ready_and_total_groups.unzip();
+
     MetadataResourceStatus {
         observed_generation: declaration.generation,
-        conditions: conditions
-            .map(|say| condition(say, declaration.generation, before, now))
+        conditions: updates
+            .into_iter()
+            .map(|update| condition(update, declaration.generation, before, now))
             .collect(),
         name: Some(declaration.name.clone()),
         total_broker_groups,
@@ -798,13 +924,14 @@ fn status_with(
 }
 
 impl MetadataResourceStatus {
-    /// Whether the brokers have the object as it asks.
+    /// Whether the brokers match the object.
     pub fn is_ready(&self) -> bool {
-        let mut all = self.conditions.iter();
-        all.any(|condition| condition.type_ == READY && condition.status == "True")
+        self.conditions
+            .iter()
+            .any(|condition| condition.type_ == READY && condition.status == "True")
     }
 
-    /// The condition that says why only the user can help.
+    /// The condition `Stalled`, which says why the user has to act.
     pub fn stalled(&self) -> Option<&Condition> {
         self.conditions.iter().find(|c| c.type_ == STALLED)
     }

@@ -1,8 +1,8 @@
-//! Decides when a cluster takes over what a new version of the operator changes.
+//! Decides when a cluster gets the changes that come with a new version of the operator.
 //!
 //! By default one cluster is updated after the other, in the order of namespace and name. If an
-//! update gets stuck, the clusters behind it keep their pods. A cluster that cannot be updated now,
-//! for example because its maintenance window is closed, lets the others pass.
+//! update gets stuck, the clusters after it keep their pods. A cluster that cannot be updated now,
+//! for example because its maintenance window is closed, is skipped.
 
 use k8s_openapi::jiff::civil::{Time, Weekday};
 use k8s_openapi::jiff::tz::TimeZone;
@@ -21,14 +21,14 @@ pub const UPDATING: &str = "Updating";
 /// Reason of the condition `UpdatePending`: other clusters come first.
 pub const WAITS_FOR_TURN: &str = "WaitsForTurn";
 
-/// An update that a cluster has not taken over yet.
+/// An update that has not been applied to a cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingUpgrade {
     /// The version whose settings the pods have, if it is known.
     pub from: Option<String>,
     /// The version of this operator.
     pub to: String,
-    /// Why it has not begun; `None` until somebody has decided.
+    /// Why the update has not begun; `None` until the controller has decided.
     pub waits: Option<UpgradeBlocker>,
 }
 
@@ -36,7 +36,7 @@ pub struct PendingUpgrade {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpgradeBlocker {
     pub reason: &'static str,
-    /// A sentence.
+    /// A sentence for the status.
     pub message: String,
     /// The number of clusters that come first.
     pub ahead: u32,
@@ -51,7 +51,7 @@ impl UpgradeBlocker {
         }
     }
 
-    /// No pod runs that could show whether the update works.
+    /// The blocker of a hibernated cluster, in which no pod could show whether the update works.
     pub fn hibernated() -> Self {
         Self::new("Hibernated", "the cluster is hibernated")
     }
@@ -60,7 +60,7 @@ impl UpgradeBlocker {
 /// Whether the user wants this update at once, whatever other clusters do.
 pub fn is_forced(cluster: &RocketCluster, update: &PendingUpgrade) -> bool {
     let annotations = cluster.metadata.annotations.as_ref();
-    annotations.and_then(|all| all.get(ANNOTATION_UPDATE_TO)) == Some(&update.to)
+    annotations.and_then(|values| values.get(ANNOTATION_UPDATE_TO)) == Some(&update.to)
 }
 
 /// Whether the update of a cluster has begun and is not finished.
@@ -68,44 +68,56 @@ pub fn is_updating(cluster: &RocketCluster) -> bool {
     reason(cluster) == Some(UPDATING)
 }
 
+/// The reason of the condition `UpdatePending`, if it is true.
 fn reason(cluster: &RocketCluster) -> Option<&str> {
     let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
     let pending = conditions.find(|c| c.type_ == UPDATE_PENDING && c.status == "True")?;
     Some(&pending.reason)
 }
 
-/// Why a cluster itself does not let the update begin now.
+/// Why the cluster's own policy or state does not let the update begin now. `is_settled` says
+/// whether the cluster is ready and not being changed.
 pub fn policy_blocker(
     updates: &ClusterUpdatesSpec,
     update: &PendingUpgrade,
-    settled: bool,
+    is_settled: bool,
     now: Timestamp,
 ) -> Option<UpgradeBlocker> {
     if updates.policy == UpdatePolicy::Manual {
-        let command = format!("{ANNOTATION_UPDATE_TO}={}", update.to);
+        let annotation = format!("{ANNOTATION_UPDATE_TO}={}", update.to);
         return Some(UpgradeBlocker::new(
             "Manual",
-            format!("spec.updates.policy is Manual: the annotation {command} lets it begin"),
+            format!(
+                "spec.updates.policy is Manual: to begin the update, add the annotation {annotation}"
+            ),
         ));
     }
-    if !settled {
+
+    if !is_settled {
         return Some(UpgradeBlocker::new(
             "NotReady",
             format!(
-                "the cluster is not ready or is being changed; the annotation {ANNOTATION_UPDATE_TO}={} lets the update begin anyway",
+                "the cluster is not ready or is being changed; to begin the update anyway, add the annotation {ANNOTATION_UPDATE_TO}={}",
                 update.to
             ),
         ));
     }
+
     let windows = &updates.maintenance_windows;
     if windows.is_empty() || windows.iter().any(|window| is_open(window, now)) {
         return None;
     }
-    let next = windows.iter().filter_map(|w| next_start(w, now)).min();
-    let next = next.map_or_else(String::new, |at| format!("; the next one begins at {at}"));
+
+    let hint = windows
+        .iter()
+        .filter_map(|window| next_start(window, now))
+        .min()
+        .map_or_else(String::new, |start| {
+            format!("; the next one begins at {start}")
+        });
     Some(UpgradeBlocker::new(
         "OutsideMaintenanceWindow",
-        format!("no maintenance window is open{next}"),
+        format!("no maintenance window is open{hint}"),
     ))
 }
 
@@ -115,18 +127,19 @@ pub struct UpgradeQueueEntry {
     /// Namespace and name.
     key: (String, String),
     updating: bool,
-    /// It waits for its turn, or this version of the operator has not looked at it yet.
+    /// The cluster waits for its turn, or this version of the operator has not reconciled it yet.
     in_line: bool,
 }
 
 impl UpgradeQueueEntry {
-    /// `None` if the cluster is being deleted.
+    /// The queue entry of a cluster; `None` if the cluster is being deleted.
     pub fn from_cluster(cluster: &RocketCluster, version: &str) -> Option<Self> {
         let meta = &cluster.metadata;
         if meta.deletion_timestamp.is_some() {
             return None;
         }
-        let looked_at = cluster
+
+        let is_reconciled = cluster
             .status
             .as_ref()
             .is_none_or(|status| status.operator_version.as_deref() == Some(version));
@@ -136,30 +149,33 @@ impl UpgradeQueueEntry {
                 meta.name.clone().unwrap_or_default(),
             ),
             updating: is_updating(cluster),
-            in_line: !looked_at || reason(cluster) == Some(WAITS_FOR_TURN),
+            in_line: !is_reconciled || reason(cluster) == Some(WAITS_FOR_TURN),
         })
     }
 }
 
-/// The cluster that comes before this one, if there is one.
+/// The blocker of a cluster that has to wait for another one: for the cluster that is being
+/// updated, or else for the first one in line before it.
 pub fn queue_blocker(
     namespace: &str,
     name: &str,
-    all: &[UpgradeQueueEntry],
+    queue: &[UpgradeQueueEntry],
 ) -> Option<UpgradeBlocker> {
-    let own = (namespace.to_owned(), name.to_owned());
-    let others = || all.iter().filter(|other| other.key != own);
-    let in_front = || others().filter(|other| other.in_line && other.key < own);
+    let own_key = (namespace.to_owned(), name.to_owned());
+    let others = || queue.iter().filter(|other| other.key != own_key);
+    let in_front = || others().filter(|other| other.in_line && other.key < own_key);
+
     let updating = others().find(|other| other.updating);
-    let (other, does) = match updating {
+    let (other, activity) = match updating {
         Some(other) => (other, "is being updated"),
         None => (in_front().min_by_key(|other| &other.key)?, "comes first"),
     };
+
     let (namespace, name) = &other.key;
     let ahead = in_front().count() + usize::from(updating.is_some());
     Some(UpgradeBlocker {
         ahead: u32::try_from(ahead).unwrap_or(u32::MAX),
-        ..UpgradeBlocker::new(WAITS_FOR_TURN, format!("{namespace}/{name} {does}"))
+        ..UpgradeBlocker::new(WAITS_FOR_TURN, format!("{namespace}/{name} {activity}"))
     })
 }
 
@@ -175,7 +191,8 @@ fn weekday(day: DayOfWeek) -> Weekday {
     }
 }
 
-/// The time zone with this name. The names are part of the program, because its image has no files.
+/// The time zone with this name, or UTC without a name. The time zone database is compiled in,
+/// because the operator's image has no such files.
 pub fn time_zone(name: Option<&str>) -> Option<TimeZone> {
     let Some(name) = name else {
         return Some(TimeZone::UTC);
@@ -187,15 +204,15 @@ pub fn time_zone(name: Option<&str>) -> Option<TimeZone> {
 /// The starts of a window from the day before `now` to a week later. Each day has at most one.
 fn window_starts(window: &MaintenanceWindow, now: Timestamp) -> impl Iterator<Item = Timestamp> {
     let zone = time_zone(window.time_zone.as_deref());
-    let clock: Option<Time> = window.start.parse().ok();
+    let start_time: Option<Time> = window.start.parse().ok();
     let days = window.days.clone();
     (-1..=8).filter_map(move |offset: i64| {
         let zone = zone.clone()?;
-        let date = now.to_zoned(zone.clone()).date();
-        let date = date.checked_add(offset.days()).ok()?;
-        let right_day = days.is_empty() || days.iter().any(|d| weekday(*d) == date.weekday());
-        let start = date.to_datetime(clock?).to_zoned(zone).ok()?;
-        right_day.then(|| start.timestamp())
+        let today = now.to_zoned(zone.clone()).date();
+        let date = today.checked_add(offset.days()).ok()?;
+        let is_window_day = days.is_empty() || days.iter().any(|d| weekday(*d) == date.weekday());
+        let start = date.to_datetime(start_time?).to_zoned(zone).ok()?;
+        is_window_day.then(|| start.timestamp())
     })
 }
 
@@ -274,8 +291,8 @@ mod tests {
         assert_eq!(says("a", &all), None);
         assert_eq!(says("b", &all).unwrap(), "shop/a comes first");
 
-        // Nobody begins before the clusters in front were looked at, and while another is being
-        // updated.
+        // No update begins before the earlier clusters were reconciled, or while another cluster is
+        // being updated.
         let all = [queue_entry("a", None, "1"), queue_entry("b", waits, "2")];
         assert_eq!(says("b", &all).unwrap(), "shop/a comes first");
         let all = [
@@ -284,7 +301,7 @@ mod tests {
         ];
         assert_eq!(says("a", &all).unwrap(), "shop/b is being updated");
 
-        // Whoever waits for something else lets the others pass.
+        // A cluster that waits for something else does not hold up the others.
         let all = [
             queue_entry("a", Some("Manual"), "2"),
             queue_entry("b", waits, "2"),

@@ -1,7 +1,7 @@
 //! Checks a spec completely and fills in defaults, so that later steps only get valid input.
 //!
 //! It also repeats the rules of the API server, because the laptop runner has no API server, and an
-//! old definition may be installed.
+//! old CRD may be installed.
 
 mod failover;
 mod listeners;
@@ -98,13 +98,13 @@ pub struct ValidatedClusterSpec {
     /// In the order of their names.
     pub listeners: Vec<ListenerSpec>,
     pub operator_namespace: String,
-    /// What the user asks for the pods, without defaults.
+    /// Fingerprints of what the user asks for the pods, without defaults.
     pub asked: SpecHash,
     /// Version of this operator.
     pub operator_version: String,
     /// New images reach the servers without a check.
     pub skip_image_check: bool,
-    /// Only [`crate::plan`] sets this.
+    /// The state of the current rollout. Only [`crate::plan`] sets this.
     pub rollout: RolloutFindings,
 }
 
@@ -175,7 +175,7 @@ pub struct ValidatedBrokerSpec {
     pub scale_in: ScaleInSpec,
     /// Ordered topics that also use new groups.
     pub rebalance_topics: BTreeSet<String>,
-    /// [`Self::name`] makes the name of a group from these two.
+    /// The prefix of the group names that `names` does not list; see [`Self::name`].
     pub name_prefix: String,
     names: Vec<String>,
     pub migration: Option<MigrationSettings>,
@@ -192,7 +192,8 @@ pub struct ValidatedBrokerSpec {
     pub backup: Option<BackupSpec>,
     /// The backup with which the brokers begin.
     pub restore: Option<RestoreSpec>,
-    /// They have begun with it, so that no volume may be filled from it any more.
+    /// The brokers have started from [`Self::restore`], so no volume may be filled from it any
+    /// more.
     pub restored: bool,
     pub resources: Option<ResourceRequirements>,
     pub pod: PodOverrides,
@@ -200,11 +201,11 @@ pub struct ValidatedBrokerSpec {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidatedConsoleSpec {
-    /// Its pages may change the cluster.
+    /// The console's pages may change the cluster.
     pub allow_changes: bool,
     /// Everybody has to sign in with a user of the brokers.
     pub sign_in: bool,
-    /// The proxy at which they do it instead.
+    /// The authenticating proxy at which users sign in instead.
     pub proxy: Option<AuthProxySpec>,
     pub ingress: Option<ConsoleIngressSpec>,
     pub resources: Option<ResourceRequirements>,
@@ -214,11 +215,12 @@ pub struct ValidatedConsoleSpec {
 /// Why a whole group takes no new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrokerGroupCloseReason {
-    /// It has never taken messages, and does not have all topics and consumer groups yet.
+    /// The group has never taken messages, and does not have all topics and consumer groups yet.
     New,
-    /// It opens when it has all topics and consumer groups. Its volumes may have unread messages.
+    /// The group opens when it has all topics and consumer groups. Its volumes may have unread
+    /// messages.
     Joining,
-    /// It will be removed.
+    /// The group will be removed.
     Leaving,
 }
 
@@ -242,7 +244,7 @@ impl ValidatedBrokerSpec {
 /// One mistake in a spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpecFieldError {
-    /// `spec.broker.config.brokerName`
+    /// The path of the field, for example `spec.broker.config.brokerName`.
     pub path: String,
     pub message: String,
 }
@@ -259,8 +261,8 @@ pub struct InvalidSpec(pub Vec<SpecFieldError>);
 
 impl fmt::Display for InvalidSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, problem) in self.0.iter().enumerate() {
-            if at > 0 {
+        for (index, problem) in self.0.iter().enumerate() {
+            if index > 0 {
                 f.write_str("; ")?;
             }
             problem.fmt(f)?;
@@ -271,7 +273,7 @@ impl fmt::Display for InvalidSpec {
 
 impl std::error::Error for InvalidSpec {}
 
-/// The dledger member that leads if possible.
+/// The broker key that names the dledger member that should be the leader if possible.
 pub(crate) const PREFERRED_LEADER: &str = "preferredLeaderId";
 /// `shutdownDrainMs` if the spec does not set it.
 const DEFAULT_SHUTDOWN_DRAIN_MS: u32 = 2_000;
@@ -282,6 +284,7 @@ const MAX_VALUE_BYTES: usize = 4_096;
 /// Longest key in `config`.
 const MAX_KEY_BYTES: usize = 128;
 
+// What sets a reserved key. Error messages insert these texts after "belongs to".
 const IDENTITY: &str = "the operator, which gives every broker its identity";
 const MODE: &str = "spec.mode";
 const FAILOVER: &str = "spec.broker.failover";
@@ -361,6 +364,7 @@ pub fn validate(
     let cluster_name = spec.cluster_name.clone().unwrap_or_else(|| name.clone());
     check_rocketmq_name("spec.clusterName", &cluster_name, &mut problems);
 
+    // The servers, and how many of them there are.
     let name_servers = match (spec.name_server.replicas, &spec.broker.failover) {
         (Some(replicas), _) => replicas,
         (None, Some(_)) => failover::CONTROLLER_COUNTS[0],
@@ -368,6 +372,7 @@ pub fn validate(
     };
     failover::check(spec, name_servers, &mut problems);
     problems.range("spec.nameServer.replicas", name_servers, MAX_NAME_SERVERS);
+
     let pools::PoolLayout {
         pools,
         groups,
@@ -382,6 +387,7 @@ pub fn validate(
         &mut problems,
     );
 
+    // The configuration files.
     let name_server_config = check_config(
         "spec.nameServer.config",
         &spec.name_server.config,
@@ -402,6 +408,8 @@ pub fn validate(
     check_replication_keys(mode, replicas, &broker_config, &mut problems);
     memory::check(&spec.broker, &broker_config, &mut problems);
     let shutdown_drain_ms = take_shutdown_drain_ms(&mut broker_config, &mut problems);
+
+    // Pods, networking, and access.
     check_workloads(spec, &mut problems);
     check_windows(&spec.updates, &mut problems);
     let last_group = desired_groups.last().copied().unwrap_or(0);
@@ -419,17 +427,20 @@ pub fn validate(
 
     problems.into_result()?;
 
+    // The spec is valid. Fill in the defaults.
     let image = spec.image.clone().unwrap_or_default();
     let repository = image
         .repository
-        .unwrap_or_else(|| defaults.repository.clone());
-    let repository = repository.trim_end_matches('/');
+        .as_deref()
+        .unwrap_or(&defaults.repository)
+        .trim_end_matches('/');
     let tag = image.tag.unwrap_or_else(|| defaults.tag.clone());
     let digests = image.digests.unwrap_or_default();
-    let reference = |name: &str, digest: Option<String>| match digest {
+    let image_reference = |name: &str, digest: Option<String>| match digest {
         Some(digest) => format!("{repository}/{name}:{tag}@{digest}"),
         None => format!("{repository}/{name}:{tag}"),
     };
+
     Ok(ValidatedClusterSpec {
         name,
         namespace: cluster
@@ -444,7 +455,7 @@ pub fn validate(
         cluster_name,
         name_server: ValidatedNameServerSpec {
             replicas: name_servers,
-            image: reference("mqnamesrv", digests.name_server),
+            image: image_reference("mqnamesrv", digests.name_server),
             config: name_server_config,
             disruption_budget: spec.name_server.disruption_budget.unwrap_or_default(),
             storage: spec.name_server.storage.clone(),
@@ -471,8 +482,8 @@ pub fn validate(
             }),
             fenced: spec.broker.fenced.iter().cloned().collect(),
             disruption_budget: spec.broker.disruption_budget.unwrap_or_default(),
-            image: reference("mqbroker", digests.broker),
-            tools_image: reference("rocketctl", digests.tools),
+            image: image_reference("mqbroker", digests.broker),
+            tools_image: image_reference("rocketctl", digests.tools),
             config: broker_config,
             shutdown_drain_ms,
             storage: spec.broker.storage.clone(),
@@ -488,16 +499,10 @@ pub fn validate(
             resources: spec.broker.resources.clone(),
             pod: with_defaults(&spec.broker.pod, defaults),
         },
-        console: spec.console.as_ref().map(|console| ValidatedConsoleSpec {
-            allow_changes: console.allow_changes,
-            sign_in: console
-                .sign_in
-                .unwrap_or(security.authentication == Some(SecurityEnforcementMode::Enforcing)),
-            proxy: console.proxy.clone(),
-            ingress: console.ingress.clone(),
-            resources: console.resources.clone(),
-            pod: with_defaults(&console.pod, defaults),
-        }),
+        console: spec
+            .console
+            .as_ref()
+            .map(|console| validated_console(console, &security, defaults)),
         security,
         failover: FailoverSettings::from_spec(spec, name_servers),
         pull_policy: image.pull_policy.unwrap_or(defaults.pull_policy),
@@ -514,7 +519,24 @@ pub fn validate(
     })
 }
 
-/// Returns the number of brokers in a group.
+/// Fills in the defaults of `spec.console`.
+fn validated_console(
+    console: &ConsoleSpec,
+    security: &SecuritySettings,
+    defaults: &OperatorDefaults,
+) -> ValidatedConsoleSpec {
+    let enforces_users = security.authentication == Some(SecurityEnforcementMode::Enforcing);
+    ValidatedConsoleSpec {
+        allow_changes: console.allow_changes,
+        sign_in: console.sign_in.unwrap_or(enforces_users),
+        proxy: console.proxy.clone(),
+        ingress: console.ingress.clone(),
+        resources: console.resources.clone(),
+        pod: with_defaults(&console.pod, defaults),
+    }
+}
+
+/// Checks the number of brokers in a group against the mode, and returns it.
 fn check_replicas(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) -> i32 {
     let mode = spec.mode;
     let replicas = spec
@@ -526,6 +548,7 @@ fn check_replicas(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) -> i
         replicas,
         MAX_REPLICAS_PER_GROUP,
     );
+
     let replicas_fit = match mode {
         ClusterMode::SingleMaster | ClusterMode::MultiMaster => replicas == 1,
         ClusterMode::MasterSlaveAsync | ClusterMode::MasterSlaveSync => replicas >= 2,
@@ -544,10 +567,12 @@ fn check_replicas(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) -> i
             format!("mode {mode} has {allowed}, not {replicas}"),
         );
     }
+
     replicas
 }
 
-/// Removes `shutdownDrainMs` from the user's keys, because `build` always writes it.
+/// Removes `shutdownDrainMs` from the user's keys, because `build` always writes it, and returns
+/// its value.
 fn take_shutdown_drain_ms(
     config: &mut BTreeMap<String, String>,
     problems: &mut SpecFieldErrors,
@@ -558,6 +583,7 @@ fn take_shutdown_drain_ms(
     if let Ok(ms @ ..=MAX_SHUTDOWN_DRAIN_MS) = text.trim().parse() {
         return ms;
     }
+
     problems.add(
         "spec.broker.config.shutdownDrainMs",
         format!("\"{text}\" is not a number of milliseconds from 0 to {MAX_SHUTDOWN_DRAIN_MS}"),
@@ -573,6 +599,7 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
         problems,
     );
     check_size("spec.broker.storage", &spec.broker.storage.size, problems);
+
     for (component, budget) in [
         ("nameServer", spec.name_server.disruption_budget),
         ("broker", spec.broker.disruption_budget),
@@ -582,6 +609,7 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
             problems.range(&path, limit, DisruptionBudgetSpec::MAX_UNAVAILABLE);
         }
     }
+
     for (path, pod) in [
         ("spec.nameServer.pod", &spec.name_server.pod),
         ("spec.broker.pod", &spec.broker.pod),
@@ -589,6 +617,7 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
         check_pod(path, pod, problems);
         check_env(path, pod, problems);
     }
+
     if let Some(backup) = &spec.broker.backup {
         check_backup(backup, spec, problems);
     }
@@ -600,7 +629,8 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// The address of the object store is in a Secret, so only the user can write its rule.
+/// Checks that an egress policy has a rule for backups. The address of the object store is in a
+/// Secret, so only the user can write that rule.
 fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     let egress = spec
         .network_policy
@@ -615,7 +645,8 @@ fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Only a plan knows whether the pod exists, because one that is being removed may be fenced, too.
+/// Checks that the fenced pods have the names of broker pods. Only a plan knows whether such a pod
+/// exists, because a pod that is being removed may be fenced, too.
 fn check_fenced(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     for pod in &spec.broker.fenced {
         let prefix = format!("{name}-broker-");
@@ -631,7 +662,7 @@ fn check_fenced(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldEr
     }
 }
 
-/// Keys about the other brokers of a group must fit the size of the group.
+/// Checks that the keys that refer to other brokers of a group fit the size of the group.
 fn check_replication_keys(
     mode: ClusterMode,
     replicas: i32,
@@ -640,8 +671,8 @@ fn check_replication_keys(
 ) {
     if mode == ClusterMode::MasterSlaveSync {
         for key in ["inSyncReplicas", "minInSyncReplicas"] {
-            let asked = config.get(key).and_then(|text| text.trim().parse().ok());
-            if asked.is_some_and(|copies: i64| copies > i64::from(replicas)) {
+            let required_copies = config.get(key).and_then(|text| text.trim().parse().ok());
+            if required_copies.is_some_and(|copies: i64| copies > i64::from(replicas)) {
                 problems.add(
                     format!("spec.broker.config.{key}"),
                     format!("asks for more copies than the {replicas} brokers of a group can hold: no send would ever be acknowledged"),
@@ -649,11 +680,12 @@ fn check_replication_keys(
             }
         }
     }
+
     if let Some(id) = config.get(PREFERRED_LEADER).filter(|id| !id.is_empty()) {
         if mode != ClusterMode::DLedger {
             problems.add(
                 format!("spec.broker.config.{PREFERRED_LEADER}"),
-                format!("has a meaning in mode dledger only, not in {mode}"),
+                format!("applies only to mode dledger, not to {mode}"),
             );
         } else if !(0..replicas).any(|ordinal| names::member_id(ordinal) == *id) {
             problems.add(
@@ -678,23 +710,25 @@ impl SpecFieldErrors {
         });
     }
 
+    /// Adds an error unless `value` is from 1 to `max`.
     fn range(&mut self, path: &str, value: i32, max: i32) {
         if !(1..=max).contains(&value) {
             self.add(path, format!("must be from 1 to {max}, not {value}"));
         }
     }
 
+    /// Adds an error if `value` is set and outside of `range`.
     fn duration(&mut self, path: &str, value: Option<DurationSpec>, range: DurationRange) {
         if let Some(value) = value.filter(|value| !range.contains(*value)) {
             self.add(path, format!("must be {range}, not {value}"));
         }
     }
 
-    /// Refuses those of the keys that are in `config`, because the field `owner` sets them.
+    /// Adds an error for each of `keys` that is in `config`, because the field `owner` sets them.
     fn owned_keys(&mut self, path: &str, config: &ConfigProperties, keys: &[&str], owner: &str) {
-        let given = |key: &&&str| config.0.keys().any(|given| given.eq_ignore_ascii_case(key));
-        for key in keys.iter().filter(given) {
-            let sentence = format!("{key} belongs to {owner}; take it out of config");
+        let is_set = |key: &&&str| config.0.keys().any(|name| name.eq_ignore_ascii_case(key));
+        for key in keys.iter().filter(is_set) {
+            let sentence = format!("{key} belongs to {owner}; remove it from config");
             self.add(format!("{path}.{key}"), sentence);
         }
     }
@@ -713,85 +747,98 @@ fn check_name(name: &str, problems: &mut SpecFieldErrors) {
         problems.add("metadata.name", "is missing");
         return;
     }
+
     if name.len() > MAX_NAME_LENGTH {
         problems.add(
             "metadata.name",
             format!("may have at most {MAX_NAME_LENGTH} characters, so that the names of all objects made from it fit; this one has {}", name.len()),
         );
     }
-    let starts = name.starts_with(|c: char| c.is_ascii_lowercase());
-    let rest = name
+
+    let starts_with_letter = name.starts_with(|c: char| c.is_ascii_lowercase());
+    let has_valid_characters = name
         .chars()
         .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-    if !starts || !rest || name.ends_with('-') {
+    if !starts_with_letter || !has_valid_characters || name.ends_with('-') {
         problems.add("metadata.name", "becomes the name of Services: lower-case letters, digits and '-', beginning with a letter");
     }
 }
 
-/// Upstream's rule for topic names. It also applies to cluster and broker names, because each has a
-/// topic of its own.
+/// Checks a cluster name or broker name against upstream's rule for topic names, which applies
+/// because each of them is also the name of a topic.
 fn check_rocketmq_name(path: &str, name: &str, problems: &mut SpecFieldErrors) {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '%' | '|' | '_' | '-');
     if name.is_empty() || name.len() > 127 || !name.chars().all(allowed) {
         problems.add(
             path,
-            "takes 1 to 127 letters, digits and % | _ -, because it is the name of a topic too",
+            "must consist of 1 to 127 letters, digits and % | _ -, because it is also the name of a topic",
         );
     }
 }
 
+/// Checks a `config` section, and returns its valid entries as text. `owned` has the keys that
+/// users cannot set, each with what sets it.
 fn check_config(
     path: &str,
     config: &ConfigProperties,
     owned: &[(&str, &str)],
     problems: &mut SpecFieldErrors,
 ) -> BTreeMap<String, String> {
-    let mut checked = BTreeMap::new();
+    let mut properties = BTreeMap::new();
     for (key, value) in &config.0 {
-        let here = format!("{path}.{key}");
-        let plain = key
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'));
-        if key.is_empty() || key.len() > MAX_KEY_BYTES || !plain {
-            problems.add(here, "is not the name of a property");
-            continue;
-        }
-        // Letter case is ignored, so that a key with wrong case gets the same explanation.
-        if let Some((name, owner)) = owned
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(key))
-        {
-            problems.add(
-                here,
-                format!("{name} belongs to {owner}; take it out of config"),
-            );
-            continue;
-        }
-        let text = match value {
-            Value::String(text) => text.clone(),
-            Value::Bool(truth) => truth.to_string(),
-            Value::Number(number) => number_text(number),
-            // The same as a field that a template left empty.
-            Value::Null => continue,
-            Value::Array(_) => {
-                problems.add(here, "takes text, a number or a truth value; several values are one text, as in the file: \"04;16\"");
-                continue;
+        match check_property_key(key, owned).and_then(|()| property_text(value)) {
+            Ok(Some(text)) => {
+                properties.insert(key.clone(), text);
             }
-            Value::Object(_) => {
-                problems.add(here, "takes text, a number or a truth value");
-                continue;
-            }
-        };
-        if text.len() > MAX_VALUE_BYTES || text.contains('\0') {
-            problems.add(
-                here,
-                format!("takes at most {MAX_VALUE_BYTES} bytes and no zero byte"),
-            );
-            continue;
+            Ok(None) => {}
+            Err(sentence) => problems.add(format!("{path}.{key}"), sentence),
         }
-        checked.insert(key.clone(), text);
     }
-    checked
+    properties
+}
+
+/// Checks that a key is well-formed and not among the `owned` keys.
+fn check_property_key(key: &str, owned: &[(&str, &str)]) -> Result<(), String> {
+    let has_valid_characters = key
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'));
+    if key.is_empty() || key.len() > MAX_KEY_BYTES || !has_valid_characters {
+        return Err("is not a valid property name".to_owned());
+    }
+
+    // Letter case is ignored, so that a key with wrong case gets the same explanation.
+    match owned
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(key))
+    {
+        Some((name, owner)) => Err(format!("{name} belongs to {owner}; remove it from config")),
+        None => Ok(()),
+    }
+}
+
+/// The text of a value in a properties file; `None` if the property is to be left out.
+fn property_text(value: &Value) -> Result<Option<String>, String> {
+    const NOT_SCALAR: &str = "must be a string, a number or a boolean";
+    let text = match value {
+        Value::String(text) => text.clone(),
+        Value::Bool(flag) => flag.to_string(),
+        Value::Number(number) => number_text(number),
+        // This is what a template produces for a field that it leaves empty.
+        Value::Null => return Ok(None),
+        Value::Array(_) => {
+            return Err(format!(
+                "{NOT_SCALAR}; write several values as one string, as in the file: \"04;16\""
+            ));
+        }
+        Value::Object(_) => return Err(NOT_SCALAR.to_owned()),
+    };
+
+    if text.len() > MAX_VALUE_BYTES || text.contains('\0') {
+        return Err(format!(
+            "must have at most {MAX_VALUE_BYTES} bytes, and no zero byte"
+        ));
+    }
+    Ok(Some(text))
 }
 
 /// Writes whole numbers without an exponent, because no reader of a property file understands one.
@@ -802,7 +849,7 @@ fn number_text(number: &serde_json::Number) -> String {
     }
 }
 
-/// Binary and decimal suffixes of a quantity, with their exponents.
+/// The binary and decimal suffixes of a Kubernetes quantity, each with its base and exponent.
 const UNITS: [(&str, u32, u32); 12] = [
     ("Ki", 2, 10),
     ("Mi", 2, 20),
@@ -827,20 +874,23 @@ pub fn size_bytes(text: &str) -> Option<u128> {
                 .map(|n| (n, u128::from(*base).pow(*exponent)))
         })
         .unwrap_or((text, 1));
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let digits = |t: &str, max: usize| {
-        !t.is_empty() && t.len() <= max && t.bytes().all(|b| b.is_ascii_digit())
+    let is_number = |digits: &str, max_len: usize| {
+        (1..=max_len).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit())
     };
-    if !digits(whole, 15) || !digits(fraction, 3) {
+    if !is_number(whole, 15) || !is_number(fraction, 3) {
         return None;
     }
+
+    // Calculate with integers: "1.5" becomes 15 with a scale of 10.
     let scale = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
-    let thousandths = whole
+    let scaled_number = whole
         .parse::<u128>()
         .ok()?
         .checked_mul(scale)?
         .checked_add(fraction.parse().ok()?)?;
-    Some(thousandths.checked_mul(factor)?.div_ceil(scale))
+    Some(scaled_number.checked_mul(factor)?.div_ceil(scale))
 }
 
 fn check_size(path: &str, size: &str, problems: &mut SpecFieldErrors) {
@@ -854,7 +904,8 @@ fn check_size(path: &str, size: &str, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// A field that adds a container to the pods takes its name from the user's containers.
+/// Rejects the user's containers that have the name of the container that `field` adds to the
+/// brokers' pods.
 fn check_container_name(
     name: &str,
     field: &str,
@@ -873,7 +924,8 @@ fn additional_containers(pod: &PodOverrides) -> impl Iterator<Item = (&'static s
     sidecars.chain(pod.init_containers.iter().map(|c| ("initContainers", c)))
 }
 
-/// The same for volumes.
+/// Rejects the user's volumes that have the name of a volume that `field` adds to the brokers'
+/// pods.
 fn check_volume_names(
     names: [&str; 2],
     field: &str,
@@ -899,16 +951,18 @@ fn check_backup(backup: &BackupSpec, spec: &RocketClusterSpec, problems: &mut Sp
         let path = format!("spec.broker.backup.{field}");
         problems.duration(&path, value, DurationRange::POSITIVE);
     }
+
     let pod = &spec.broker.pod;
     check_container_name(BACKUP, "broker.backup", pod, problems);
     let volumes = [names::BACKUP_SECRET_VOLUME, names::DRILL_VOLUME];
     check_volume_names(volumes, "broker.backup", pod, problems);
+
     match (backup.own_backups(), spec.restore()) {
         (Some(_), Some(_)) => problems.add(
             "spec.broker.backup.restoreWhenEmpty",
-            "spec.bootstrap.restore names another backup: let the cluster begin with that one, and then replace it by this field",
+            "spec.bootstrap.restore names another backup: let the cluster start from that backup first, and then replace spec.bootstrap.restore with this field",
         ),
-        (Some(own), None) => check_restore(&own, pod, problems),
+        (Some(own_backups), None) => check_restore(&own_backups, pod, problems),
         (None, _) => {}
     }
 }
@@ -921,10 +975,11 @@ fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut SpecF
         pod,
         problems,
     );
+
     if let Some(at) = &restore.at
         && at.parse::<Timestamp>().is_err()
     {
-        let sentence = format!("there is no time {at}; write it as 2026-01-31T12:00:00Z");
+        let sentence = format!("{at} is not a valid time; use the format 2026-01-31T12:00:00Z");
         problems.add("spec.bootstrap.restore.at", sentence);
     }
 }
@@ -941,7 +996,8 @@ pub const AUTHENTICATION_KEYS: [&str; 6] = [
 /// Keys of both files that `spec.security.tls` sets.
 pub const TLS_KEYS: [&str; 2] = ["tlsConfigFile", "useTLS"];
 
-/// The keys of access control and TLS may be set only where `spec.security` does not set them.
+/// Checks `spec.security`. The keys for access control and TLS may be in `config` only if
+/// `spec.security` does not set them.
 fn check_security(
     name: &str,
     spec: &RocketClusterSpec,
@@ -957,34 +1013,41 @@ fn check_security(
         overlap,
         RenewalSpec::OVERLAP,
     );
-    let of_brokers = &spec.broker.config;
-    let of_name_servers = &spec.name_server.config;
+
     if security.authentication.is_some() {
-        let owner = "spec.security.authentication";
         problems.owned_keys(
             "spec.broker.config",
-            of_brokers,
+            &spec.broker.config,
             &AUTHENTICATION_KEYS,
-            owner,
+            "spec.security.authentication",
         );
     }
-    if security.tls.is_none() {
-        return;
+    if security.tls.is_some() {
+        check_tls(name, spec, problems);
     }
-    let owner = "spec.security.tls";
-    problems.owned_keys("spec.broker.config", of_brokers, &TLS_KEYS, owner);
-    problems.owned_keys("spec.nameServer.config", of_name_servers, &TLS_KEYS, owner);
-    let asked = spec
+}
+
+/// Rejects the keys, the Secret name and the volume names that the operator uses for TLS.
+fn check_tls(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
+    for (path, config) in [
+        ("spec.broker.config", &spec.broker.config),
+        ("spec.nameServer.config", &spec.name_server.config),
+    ] {
+        problems.owned_keys(path, config, &TLS_KEYS, "spec.security.tls");
+    }
+
+    let tls_spec = spec
         .security
         .as_ref()
         .and_then(|security| security.tls.as_ref());
-    if let Some(secret) = asked.and_then(|tls| Some(&tls.secret_ref.as_ref()?.name))
+    if let Some(secret) = tls_spec.and_then(|tls| Some(&tls.secret_ref.as_ref()?.name))
         && *secret == names::tls_secret(name)
     {
         let sentence =
             format!("{secret} belongs to the operator; choose another name for your Secret");
         problems.add("spec.security.tls.secretRef", sentence);
     }
+
     let console = spec.console.as_ref().map(|console| &console.pod);
     for (path, pod) in [
         ("spec.broker.pod", Some(&spec.broker.pod)),
@@ -1003,8 +1066,8 @@ fn check_security(
 }
 
 fn check_windows(updates: &ClusterUpdatesSpec, problems: &mut SpecFieldErrors) {
-    for (at, window) in updates.maintenance_windows.iter().enumerate() {
-        let path = format!("spec.updates.maintenanceWindows[{at}]");
+    for (index, window) in updates.maintenance_windows.iter().enumerate() {
+        let path = format!("spec.updates.maintenanceWindows[{index}]");
         problems.duration(
             &format!("{path}.duration"),
             Some(window.duration),
@@ -1034,89 +1097,102 @@ fn check_console(console: &ConsoleSpec, problems: &mut SpecFieldErrors) {
             "the console has only one pod",
         );
     }
+
     if let Some(proxy) = &console.proxy {
-        let is_token = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        if proxy.user_header.is_empty() || !proxy.user_header.chars().all(is_token) {
-            problems.add(
-                "spec.console.proxy.userHeader",
-                "takes the name of a header such as X-Forwarded-User",
-            );
-        }
-        for address in &proxy.addresses {
-            if address.parse::<IpNet>().is_err() && address.parse::<IpAddr>().is_err() {
-                problems.add(
-                    "spec.console.proxy.addresses",
-                    format!("{address:?} is not an address such as 10.0.0.1 or 10.0.0.0/8"),
-                );
-            }
-        }
+        check_console_proxy(proxy, problems);
         if console.sign_in == Some(false) {
             problems.add(
                 "spec.console.signIn",
-                "is false, but with a proxy everybody has a user; remove one of the two fields",
+                "is false, but a proxy signs everybody in; remove one of the two fields",
             );
         }
     }
-    let Some(ingress) = &console.ingress else {
-        return;
-    };
-    let mut check = |field: &str, is_right: bool, sentence: &str| {
-        if !is_right {
-            problems.add(format!("spec.console.ingress.{field}"), sentence);
+
+    if let Some(ingress) = &console.ingress {
+        check_console_ingress(ingress, problems);
+    }
+}
+
+fn check_console_proxy(proxy: &AuthProxySpec, problems: &mut SpecFieldErrors) {
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    if proxy.user_header.is_empty() || !proxy.user_header.chars().all(is_token_char) {
+        problems.add(
+            "spec.console.proxy.userHeader",
+            "must be the name of a header such as X-Forwarded-User",
+        );
+    }
+
+    for address in &proxy.addresses {
+        if address.parse::<IpNet>().is_err() && address.parse::<IpAddr>().is_err() {
+            problems.add(
+                "spec.console.proxy.addresses",
+                format!("{address:?} is not an address such as 10.0.0.1 or 10.0.0.0/8"),
+            );
         }
+    }
+}
+
+fn check_console_ingress(ingress: &ConsoleIngressSpec, problems: &mut SpecFieldErrors) {
+    let mut reject = |field: &str, sentence: &str| {
+        problems.add(format!("spec.console.ingress.{field}"), sentence);
     };
+
     if let Some(host) = &ingress.host {
         let name = host.strip_prefix("*.").unwrap_or(host);
-        check(
-            "host",
-            is_dns_name(name),
-            "takes a DNS name such as mq.example.org, in lower-case letters and without a port",
-        );
+        if !is_dns_name(name) {
+            reject(
+                "host",
+                "must be a DNS name such as mq.example.org, in lower-case letters and without a port",
+            );
+        }
         let is_ip = name.chars().all(|c| c.is_ascii_digit() || c == '.');
-        check("host", !is_ip, "takes a DNS name, not an IP address");
+        if is_ip {
+            reject("host", "must be a DNS name, not an IP address");
+        }
     }
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._~-".contains(c);
+
     let path = &ingress.path;
-    check(
-        "path",
-        path.starts_with('/') && !path.contains("//") && path.chars().all(plain),
-        "takes a plain path such as /console",
-    );
+    let is_path_char = |c: char| c.is_ascii_alphanumeric() || "/._~-".contains(c);
+    let is_plain_path =
+        path.starts_with('/') && !path.contains("//") && path.chars().all(is_path_char);
+    if !is_plain_path {
+        reject("path", "must be a plain path such as /console");
+    }
+
     let secret = ingress.tls_secret_ref.as_ref().map(|secret| &*secret.name);
     for (field, name) in [
         ("className", ingress.class_name.as_deref()),
         ("tlsSecretRef.name", secret),
     ] {
-        let is_right = name.is_none_or(is_dns_name);
-        check(
-            field,
-            is_right,
-            "takes the name of an object: lower-case letters, digits, '-' and '.'",
-        );
+        if !name.is_none_or(is_dns_name) {
+            reject(
+                field,
+                "must be the name of an object: lower-case letters, digits, '-' and '.'",
+            );
+        }
     }
-    for key in ingress
-        .annotations
-        .keys()
-        .filter(|key| is_operator_annotation(key))
-    {
-        let sentence = format!("{key} belongs to the operator");
-        check("annotations", false, &sentence);
+
+    for key in ingress.annotations.keys() {
+        if is_operator_annotation(key) {
+            reject("annotations", &format!("{key} belongs to the operator"));
+        }
     }
 }
 
 /// Whether Kubernetes accepts a text as a DNS name, and as the name of most objects.
 fn is_dns_name(text: &str) -> bool {
     const MAX: usize = 253;
-    let label = |label: &str| {
-        let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_label = |label: &str| {
+        let is_label_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         !label.is_empty()
-            && label.chars().all(inner)
+            && label.chars().all(is_label_char)
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    text.len() <= MAX && text.split('.').all(label)
+    text.len() <= MAX && text.split('.').all(is_label)
 }
 
+/// Fills in the user id and the image pull secrets with which the operator was installed.
 fn with_defaults(pod: &PodOverrides, defaults: &OperatorDefaults) -> PodOverrides {
     let mut pod = pod.clone();
     pod.user_id = pod.user_id.or(defaults.user_id);
@@ -1143,16 +1219,23 @@ fn is_operator_annotation(key: &str) -> bool {
         .is_some_and(|prefix| prefix.ends_with("rocketcluster.io"))
 }
 
-/// Servers read their configuration from such variables, too.
+/// Rejects the environment variables from which servers read their configuration.
 fn check_env(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     for env in &pod.env {
-        if env.name.starts_with("ROCKETMQ_") || env.name == "POD_NAME" || env.name == "NAMESRV_ADDR"
-        {
-            problems.add(format!("{path}.env"), format!("{} belongs to the operator: it would override the rendered configuration; use config", env.name));
+        let is_operator_variable = env.name.starts_with("ROCKETMQ_")
+            || env.name == "POD_NAME"
+            || env.name == "NAMESRV_ADDR";
+        if is_operator_variable {
+            let sentence = format!(
+                "{} belongs to the operator: it would override the rendered configuration; use config",
+                env.name
+            );
+            problems.add(format!("{path}.env"), sentence);
         }
     }
 }
 
+/// Checks the pod overrides of a component for contradictions, and for names that the operator uses.
 fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     if pod.affinity.is_some() && pod.anti_affinity != AntiAffinity::default() {
         problems.add(path, "affinity replaces antiAffinity: set only one of them");
@@ -1163,6 +1246,7 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
             "topologySpreadConstraints replaces zoneSpread: set only one of them",
         );
     }
+
     let mut names = vec!["broker", "namesrv", "console"];
     for (field, container) in additional_containers(pod) {
         if names.contains(&container.name.as_str()) {
@@ -1171,6 +1255,7 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
         }
         names.push(&container.name);
     }
+
     for key in pod.labels.keys().filter(|key| is_reserved(key)) {
         problems.add(
             format!("{path}.labels"),
@@ -1187,6 +1272,12 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
             format!("{key} belongs to the operator"),
         );
     }
+
+    check_pod_volumes(path, pod, problems);
+}
+
+/// Checks the user's volumes and volume mounts.
+fn check_pod_volumes(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
     for volume in &pod.volumes {
         if matches!(volume.name.as_str(), "data" | "config") {
             problems.add(
@@ -1194,6 +1285,7 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
                 "the volume names data and config belong to the operator",
             );
         }
+
         let sources = [
             volume.config_map.is_some(),
             volume.secret.is_some(),
@@ -1202,13 +1294,14 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut SpecFieldErrors) {
             volume.projected.is_some(),
             volume.csi.is_some(),
         ];
-        if sources.iter().filter(|s| **s).count() != 1 {
+        if sources.iter().filter(|is_set| **is_set).count() != 1 {
             problems.add(
                 format!("{path}.volumes"),
                 format!("{} needs exactly one source", volume.name),
             );
         }
     }
+
     for mount in &pod.volume_mounts {
         let is_in_data = std::path::Path::new(&mount.mount_path).starts_with("/data");
         if mount.mount_path.starts_with("/etc/rocketmq") || is_in_data {

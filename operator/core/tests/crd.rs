@@ -1,4 +1,4 @@
-//! The definition in `crds/` is up to date, and Kubernetes accepts it.
+//! Checks that the CRDs in `crds/` are up to date, and that Kubernetes accepts them.
 
 use operator_core::api;
 use operator_core::validate::{OperatorDefaults, validate};
@@ -36,8 +36,7 @@ fn every_string_and_list_of_ours_is_bounded() {
         }
 
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-            // Types of Kubernetes itself have no bounds of their own, and none of our rules looks
-            // into them.
+            // Embedded Kubernetes types have no bounds, and none of our rules inspects them.
             let embedded = [
                 "affinity",
                 "tolerations",
@@ -96,8 +95,8 @@ fn no_field_keeps_a_null() {
     }
 }
 
-/// Server-side apply makes `null` of an object that loses its last field, unless it is atomic.
-/// Other objects must not be atomic, or each would have only one field manager.
+/// Server-side apply turns an object that loses its last field into `null`, unless the object is
+/// atomic. Other objects must not be atomic, or each could have only one field manager.
 #[test]
 fn exactly_the_objects_that_turn_a_feature_on_are_atomic() {
     fn walk(pointer: &str, schema: &Value, spec: &Value, atomic: &mut Vec<String>) {

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use crate::http::{self, HttpError};
 
-/// Limit for one request. Sidecars answer at once.
+/// Timeout of one request. Sidecars respond immediately.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a sidecar has not reported the progress of a backup.
@@ -20,28 +20,27 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub enum BackupAgentError {
     #[error("its sidecar {0}")]
     Http(#[from] HttpError),
-    #[error("its sidecar's answer is not understood: {0}")]
+    #[error("its sidecar's response cannot be parsed: {0}")]
     Body(#[from] serde_json::Error),
 }
 
-/// What a broker's sidecar is asked for.
+/// A request to a broker's sidecar to make a backup.
 #[derive(Clone, Debug)]
 pub struct BackupAgentRequest {
     /// The name of the backup.
     pub name: String,
-    /// Another id under the same name is another backup.
+    /// Distinguishes backups that have the same name.
     pub id: String,
-    /// How long the backup is kept; `None` for ever.
+    /// How long the backup is kept; `None` keeps it forever.
     pub keep_seconds: Option<u32>,
-    /// In a cluster with users, sidecars take only requests that are signed with this secret.
+    /// The signing key. In a cluster with users, sidecars accept only signed requests.
     pub secret: Option<SigningKey>,
 }
 
-/// Requests to sidecars; tests replace this trait.
+/// A client for backup sidecars. Tests substitute their own implementation.
 #[async_trait]
 pub trait BackupAgentClient: Send + Sync + 'static {
-    /// Asks the sidecar at `ip:port` for a backup. The same request again is the request how far it
-    /// is.
+    /// Asks the sidecar at `ip:port` to make a backup. Repeating the request polls its progress.
     async fn request_backup(
         &self,
         agent: &str,
@@ -49,7 +48,7 @@ pub trait BackupAgentClient: Send + Sync + 'static {
     ) -> Result<BackupProgress, BackupAgentError>;
 }
 
-/// The implementation over HTTP.
+/// A [`BackupAgentClient`] that uses HTTP.
 #[derive(Debug, Default)]
 pub struct HttpBackupAgentClient;
 
@@ -73,17 +72,18 @@ impl BackupAgentClient for HttpBackupAgentClient {
         agent: &str,
         backup: &BackupAgentRequest,
     ) -> Result<BackupProgress, BackupAgentError> {
-        let keep = backup
+        let keep_parameter = backup
             .keep_seconds
             .map(|s| format!("&keepSeconds={s}"))
             .unwrap_or_default();
-        // Names and ids of Kubernetes need no escapes.
-        let path = format!("/backups/{}?id={}{keep}", backup.name, backup.id);
+        // Kubernetes names and UIDs need no escaping.
+        let path = format!("/backups/{}?id={}{keep_parameter}", backup.name, backup.id);
 
         let mut request = Request::put(format!("http://{agent}{path}"));
         if let Some(secret) = &backup.secret {
             request = request.header(AUTHORIZATION, secret.sign(&path));
         }
+
         let progress: BackupAgentResponse =
             serde_json::from_slice(&http::send(request, TIMEOUT).await?)?;
         Ok(match progress.backup {
@@ -93,14 +93,16 @@ impl BackupAgentClient for HttpBackupAgentClient {
     }
 }
 
-/// What the sidecar at `ip:port` says about itself; `None` if it does not answer yet.
+/// Fetches the report of the sidecar at `ip:port`. Returns `None` if it does not respond yet.
 pub async fn report(agent: &str) -> Option<BackupAgentReport> {
     let response = http::get(&format!("http://{agent}/backups"), TIMEOUT).await;
     serde_json::from_slice(&response.ok()?).ok()
 }
 
-/// Whether the broker beside the sidecar at `host:port` has anything in its log. Only the sidecar
-/// of this pod answers, so that another one with its former address is not taken for it.
+/// Asks the sidecar at `host:port` whether its broker's log contains any data.
+///
+/// Only the sidecar of `pod` accepts the request, so another pod that has inherited the address
+/// cannot be mistaken for it.
 pub async fn has_data(agent: &str, namespace: &str, pod: &str) -> Result<bool, BackupAgentError> {
     let url = format!("http://{agent}/stores/{namespace}/{pod}");
     Ok(serde_json::from_slice(&http::get(&url, TIMEOUT).await?)?)

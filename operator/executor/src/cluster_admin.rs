@@ -33,7 +33,7 @@ use crate::inventory::{MetadataInventoryCache, add_users};
 use crate::migration::{self, SourceToInspect};
 use crate::readers;
 
-/// The servers to ask.
+/// The servers to inspect, and the optional details to read from them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InspectServersRequest {
     pub name_servers: Vec<NameServerToInspect>,
@@ -41,11 +41,11 @@ pub struct InspectServersRequest {
     /// Whether to read the topics and consumer groups of all masters, and the order topics of the
     /// name servers.
     pub inventory: bool,
-    /// Whether to read their users, too.
+    /// Whether the inventories also include the masters' users.
     pub users: bool,
-    /// Whether to read which consumer groups have offsets for their topics, too.
+    /// Whether the inventories also include the consumer groups that have offsets for each topic.
     pub readers: bool,
-    /// The group (`brokerName`) whose master is asked what consumers have not read.
+    /// The group (`brokerName`) whose master is asked for its unread messages.
     pub unread: Option<String>,
 }
 
@@ -63,9 +63,9 @@ pub struct BrokerToInspect {
     pub address: String,
     pub broker_name: String,
     pub copies: ReplicationQuery,
-    /// `advertisedHost` in its file, which is different for each broker.
+    /// The `advertisedHost` in the broker's config file, which is unique to each broker.
     pub advertised_host: String,
-    /// The address that the name servers should list; `None` until its Service has an IP.
+    /// The address that the name servers should list; `None` until the broker's Service has an IP.
     pub registered_address: Option<String>,
     /// The `ip:port` of the sidecar that makes backups, if there is one.
     pub agent: Option<String>,
@@ -79,44 +79,47 @@ pub enum ReplicationQuery {
     None,
     /// The group has a master and slaves.
     Slaves,
-    /// It is a dledger group.
+    /// The group is a dledger group.
     Members,
 }
 
-/// Requests to servers; tests replace this trait.
+/// A client for the servers of a cluster. Tests substitute their own implementation.
 #[async_trait]
 pub trait ClusterAdmin: Send + Sync + 'static {
-    /// The same with another client, for servers that want a user or TLS.
+    /// Returns a copy that sends its requests through `client`, for servers that require
+    /// authentication or TLS.
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin>;
 
-    /// The reports of all pods that answered.
+    /// Returns the reports of all servers that responded, by pod name.
     async fn inspect(
         &self,
         request: InspectServersRequest,
     ) -> BTreeMap<String, ObservedServerStatus>;
 
-    /// The report of the Apache master from which a group takes over, or why there is none.
+    /// Returns the report of the Apache master from which a group takes over, or the reason why
+    /// there is none.
     async fn inspect_source(
         &self,
         target: &SourceToInspect,
     ) -> Result<ObservedSourceBroker, String>;
 
-    /// Whether the broker at `ip:port`, whose group elects its master, says that it is this member
-    /// and the master. This is one small request.
+    /// Whether the broker at `ip:port` reports that it is the member `identity` and the elected
+    /// master of its group. This costs one small request.
     async fn is_elected(&self, broker: &str, identity: &MemberIdentity) -> bool;
 
     /// Sends a message to the master at `ip:port` of this group (`brokerName`), and reads it back.
     async fn check_send(&self, master: &str, group: &str) -> Result<(), AdminRequestError>;
 
-    /// Sets keys in the running broker at `ip:port`: either all of them or none.
+    /// Sets config keys in the running broker at `ip:port`, which applies either all of them or
+    /// none.
     async fn configure(
         &self,
         broker: &str,
         changes: &BTreeMap<String, String>,
     ) -> Result<(), AdminRequestError>;
 
-    /// Creates topics and consumer groups of one broker on another one, and gives the readers their
-    /// first offsets there. The addresses have the form `ip:port`.
+    /// Copies topics and consumer groups from one broker to another, and commits initial offsets
+    /// there for the groups that read those topics. Both addresses have the form `ip:port`.
     async fn copy_metadata(
         &self,
         from: &str,
@@ -124,15 +127,16 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         tables: &PlannedMetadataCopy,
     ) -> Result<(), AdminRequestError>;
 
-    /// Sets the queues of order topics in all these name servers.
+    /// Sets the queue lists of order topics in each of `name_servers`.
     async fn set_order_topics(
         &self,
         name_servers: &[String],
         lists: &BTreeMap<String, String>,
     ) -> Result<(), AdminRequestError>;
 
-    /// Stores in the name server at `ip:port` the addresses of all listeners, by
-    /// [`protocol::constants::external_address_key`]. A key without a value keeps the one it has.
+    /// Stores the external addresses of all listeners in the name server at `ip:port`, keyed by
+    /// [`protocol::constants::external_address_key`]. A key that maps to `None` keeps its stored
+    /// value, and stored keys that are not in `addresses` are deleted.
     async fn publish_external_addresses(
         &self,
         name_server: &str,
@@ -149,10 +153,10 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     ) -> Result<(), AdminRequestError>;
 }
 
-/// Limit for one request; a server that takes longer counts as not answering.
+/// Timeout of one request. A server that takes longer is treated as unresponsive.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Idle connections are closed. Otherwise those to hundreds of clusters would need more memory than
-/// all the rest.
+/// Idle connections are closed after this time. Otherwise the connections to hundreds of clusters
+/// would need more memory than the rest of the operator.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of the operator's connections to servers.
@@ -165,10 +169,10 @@ pub fn client_config() -> ClientConfig {
     config
 }
 
-/// Limit of servers of one cluster that are asked at the same time.
+/// Maximum number of servers of one cluster that are queried concurrently.
 pub(crate) const IN_FLIGHT: usize = 32;
 
-/// The implementation over RocketMQ's protocol.
+/// A [`ClusterAdmin`] that uses RocketMQ's remoting protocol.
 pub struct RemotingClusterAdmin {
     admin: AdminClient,
     inventories: Arc<MetadataInventoryCache>,
@@ -200,63 +204,36 @@ impl ClusterAdmin for RemotingClusterAdmin {
         &self,
         request: InspectServersRequest,
     ) -> BTreeMap<String, ObservedServerStatus> {
-        let with_inventory = request.inventory;
-        let with_users = request.users;
-        let with_readers = request.readers;
-        let unread = request.unread.as_deref();
-        let asked = stream::iter(request.name_servers).map(|target| async move {
-            let mut report = self.name_server(&target).await;
-            if let Some((report, _)) = report.as_mut().filter(|_| with_inventory) {
-                let lists = self
-                    .admin
-                    .kv_list_of(&target.address, ORDER_TOPIC_CONFIG)
-                    .await;
-                report.order_topics = lists.unwrap_or_default();
-            }
-            if report.is_none() {
-                self.admin.client().disconnect(&target.address);
-            }
-            (target.pod, report)
-        });
+        // Name servers come first, because the registration of each broker is looked up in their
+        // tables.
+        let name_server_queries: Vec<_> = request
+            .name_servers
+            .iter()
+            .map(|target| self.inspect_name_server(target, &request))
+            .collect();
+        let name_server_responses: Vec<_> = stream::iter(name_server_queries)
+            .buffer_unordered(IN_FLIGHT)
+            .collect()
+            .await;
+
         let mut reports = BTreeMap::new();
         let mut tables = Vec::new();
-        for (pod, response) in asked.buffer_unordered(IN_FLIGHT).collect::<Vec<_>>().await {
-            if let Some((report, table)) = response {
-                reports.insert(pod, report);
-                tables.push(table);
-            }
+        for (pod, report, table) in name_server_responses.into_iter().flatten() {
+            reports.insert(pod, report);
+            tables.push(table);
         }
-        let tables = &tables;
-        let asked = stream::iter(request.brokers).map(|target| async move {
-            let mut report = self.broker(&target, tables).await;
-            if let Some(report) = report.as_mut().filter(|r| is_master(&r.replication)) {
-                if with_inventory {
-                    report.inventory = self.inventories.fetch(&self.admin, &target.address).await;
-                }
-                if with_users && let Some(known) = report.inventory.take() {
-                    report.inventory = add_users(known, &self.admin, &target.address).await;
-                }
-                // Before the unread messages, so that their count includes all these readers.
-                if with_readers && let Some(inventory) = report.inventory.take() {
-                    let extended = readers::add_to(inventory, &self.admin, &target.address).await;
-                    report.inventory = ok_or_log(extended);
-                }
-                if unread == Some(target.broker_name.as_str()) {
-                    report.unread = ok_or_log(self.admin.unread_messages(&target.address).await);
-                }
-            }
-            if report.is_none() {
-                self.admin.client().disconnect(&target.address);
-            }
-            Some((target.pod, report?))
-        });
-        reports.extend(
-            asked
-                .buffer_unordered(IN_FLIGHT)
-                .filter_map(std::future::ready)
-                .collect::<Vec<_>>()
-                .await,
-        );
+
+        let broker_queries: Vec<_> = request
+            .brokers
+            .iter()
+            .map(|target| self.inspect_broker(target, &tables, &request))
+            .collect();
+        let broker_responses: Vec<_> = stream::iter(broker_queries)
+            .buffer_unordered(IN_FLIGHT)
+            .collect()
+            .await;
+
+        reports.extend(broker_responses.into_iter().flatten());
         reports
     }
 
@@ -304,15 +281,18 @@ impl ClusterAdmin for RemotingClusterAdmin {
         to: &str,
         tables: &PlannedMetadataCopy,
     ) -> Result<(), AdminRequestError> {
-        // A group takes messages as soon as it has the topics. Then clients need their users.
+        // Users are copied first: a group accepts messages as soon as it has the topics, and
+        // clients then need their users there.
         if self.admin.client().signs() {
             self.admin.copy_missing_users(from, to).await?;
         }
+
         self.admin.copy_topics(from, to, &tables.topics).await?;
         let groups = &tables.consumer_groups;
         self.admin
             .copy_subscription_groups(from, to, groups)
             .await?;
+
         readers::register(&self.admin, to, &tables.readers).await?;
         Ok(())
     }
@@ -338,15 +318,22 @@ impl ClusterAdmin for RemotingClusterAdmin {
         addresses: &BTreeMap<String, Option<String>>,
     ) -> Result<(), AdminRequestError> {
         let admin = &self.admin;
-        let space = EXTERNAL_ADDRESSES;
-        let known = admin.kv_list_of(name_server, space).await?;
-        for (own, external) in addresses {
-            if let Some(external) = external.as_ref().filter(|new| known.get(own) != Some(new)) {
-                admin.put_kv_on(name_server, space, own, external).await?;
+        let namespace = EXTERNAL_ADDRESSES;
+        let published = admin.kv_list_of(name_server, namespace).await?;
+
+        for (key, external) in addresses {
+            if let Some(external) = external
+                .as_ref()
+                .filter(|new| published.get(key) != Some(new))
+            {
+                admin
+                    .put_kv_on(name_server, namespace, key, external)
+                    .await?;
             }
         }
-        for own in known.keys().filter(|own| !addresses.contains_key(*own)) {
-            admin.delete_kv_on(name_server, space, own).await?;
+
+        for key in published.keys().filter(|key| !addresses.contains_key(*key)) {
+            admin.delete_kv_on(name_server, namespace, key).await?;
         }
         Ok(())
     }
@@ -357,7 +344,7 @@ impl ClusterAdmin for RemotingClusterAdmin {
         group: &str,
         change: &PlannedMembershipChange,
     ) -> Result<(), AdminRequestError> {
-        let asked = match change {
+        let result = match change {
             PlannedMembershipChange::Transfer { to } => {
                 let to = Some(to.as_str()).filter(|to| !to.is_empty());
                 self.admin.dledger_transfer_leadership(leader, to).await
@@ -380,7 +367,7 @@ impl ClusterAdmin for RemotingClusterAdmin {
                 self.through(leader).clean_broker_metadata(&fields).await
             }
         };
-        Ok(asked?)
+        Ok(result?)
     }
 }
 
@@ -395,7 +382,75 @@ pub fn is_master(replication: &ReplicationStatus) -> bool {
 }
 
 impl RemotingClusterAdmin {
-    async fn name_server(
+    /// Returns a name server's pod name, its report and its table of registered brokers, or `None`
+    /// if it does not respond.
+    async fn inspect_name_server(
+        &self,
+        target: &NameServerToInspect,
+        request: &InspectServersRequest,
+    ) -> Option<(String, ObservedServerStatus, ClusterInfo)> {
+        let address = &target.address;
+        let Some((mut report, table)) = self.name_server_status(target).await else {
+            self.admin.client().disconnect(address);
+            return None;
+        };
+
+        if request.inventory {
+            let lists = self.admin.kv_list_of(address, ORDER_TOPIC_CONFIG).await;
+            report.order_topics = lists.unwrap_or_default();
+        }
+        Some((target.pod.clone(), report, table))
+    }
+
+    /// Returns a broker's pod name and its report, or `None` if it does not respond. `tables` are
+    /// the name servers' tables of registered brokers.
+    async fn inspect_broker(
+        &self,
+        target: &BrokerToInspect,
+        tables: &[ClusterInfo],
+        request: &InspectServersRequest,
+    ) -> Option<(String, ObservedServerStatus)> {
+        let Some(mut report) = self.broker_status(target, tables).await else {
+            self.admin.client().disconnect(&target.address);
+            return None;
+        };
+
+        if is_master(&report.replication) {
+            self.add_master_details(&mut report, target, request).await;
+        }
+        Some((target.pod.clone(), report))
+    }
+
+    /// Adds the optional details that `request` asks for to the report of a master.
+    async fn add_master_details(
+        &self,
+        report: &mut ObservedServerStatus,
+        target: &BrokerToInspect,
+        request: &InspectServersRequest,
+    ) {
+        let address = &target.address;
+        if request.inventory {
+            report.inventory = self.inventories.fetch(&self.admin, address).await;
+        }
+        if request.users
+            && let Some(inventory) = report.inventory.take()
+        {
+            report.inventory = add_users(inventory, &self.admin, address).await;
+        }
+
+        // The readers are read before the unread messages, so that the count includes all of them.
+        if request.readers
+            && let Some(inventory) = report.inventory.take()
+        {
+            report.inventory = ok_or_log(readers::add_to(inventory, &self.admin, address).await);
+        }
+        if request.unread.as_ref() == Some(&target.broker_name) {
+            report.unread = ok_or_log(self.admin.unread_messages(address).await);
+        }
+    }
+
+    /// Reads the basic report of a name server, and its table of registered brokers.
+    async fn name_server_status(
         &self,
         target: &NameServerToInspect,
     ) -> Option<(ObservedServerStatus, ClusterInfo)> {
@@ -406,18 +461,17 @@ impl RemotingClusterAdmin {
         } else {
             None
         };
+
         let config_hash = config
             .get("configHash")
             .filter(|hash| !hash.is_empty())
             .cloned();
-        Some((
-            ObservedServerStatus {
-                config_hash,
-                controller,
-                ..ObservedServerStatus::default()
-            },
-            table,
-        ))
+        let report = ObservedServerStatus {
+            config_hash,
+            controller,
+            ..ObservedServerStatus::default()
+        };
+        Some((report, table))
     }
 
     /// A client for requests to these name servers, or through them to the controller's leader.
@@ -425,7 +479,9 @@ impl RemotingClusterAdmin {
         AdminClient::new(self.admin.client().clone(), name_server).with_timeout(TIMEOUT)
     }
 
-    async fn broker(
+    /// Reads the basic report of a broker. Returns `None` if it does not respond, or if another
+    /// broker responds at its address.
+    async fn broker_status(
         &self,
         target: &BrokerToInspect,
         tables: &[ClusterInfo],
@@ -435,59 +491,45 @@ impl RemotingClusterAdmin {
             return None;
         }
         let runtime = ok_or_log(self.admin.broker_runtime_info(&target.address).await)?;
-        // While failover is turned on or off, only the broker knows its mode.
+
+        // While failover is being turned on or off, only the broker knows which mode it runs in.
         let has_failover = is_on(&config.values, ENABLE_CONTROLLER_MODE);
-        let replication = match target.copies {
-            _ if has_failover => {
-                let status = ok_or_log(self.admin.failover_status(&target.address).await);
-                status.map_or(ReplicationStatus::Unknown, |status| {
-                    ReplicationStatus::Failover(Box::new(status))
-                })
-            }
-            ReplicationQuery::None => ReplicationStatus::Unknown,
-            ReplicationQuery::Slaves => {
-                let status = ok_or_log(self.admin.ha_status(&target.address).await);
-                status.map_or(ReplicationStatus::Unknown, |status| {
-                    replication_from_ha(&status)
-                })
-            }
-            ReplicationQuery::Members => {
-                let status = ok_or_log(self.admin.dledger_status(&target.address).await);
-                status.map_or(ReplicationStatus::Unknown, |status| {
-                    ReplicationStatus::Member(member_from_dledger(&status))
-                })
-            }
-        };
+        let replication = self
+            .replication_status(target, has_failover)
+            .await
+            .unwrap_or(ReplicationStatus::Unknown);
         let backups = match &target.agent {
             Some(agent) => backup_agent::report(agent).await,
             None => None,
         };
-        let listed: Vec<Option<i64>> = tables
-            .iter()
-            .map(|table| registered_broker_id(table, target))
-            .collect();
-        // The spec may already have another id for its next start. An elected broker changes its id
-        // while it runs.
+
+        // The expected id comes from the running broker, because the spec may already have another
+        // one for its next start. An elected broker changes its id while it runs.
         let is_elected = has_failover || is_on(&config.values, "enableDLegerCommitLog");
         let fixed_id: Option<i64> = match config.values.get("brokerId") {
             Some(id) if !is_elected => id.parse().ok(),
             _ => None,
         };
-        let expected = |id: &Option<i64>| match fixed_id {
+        let is_expected_id = |id: &Option<i64>| match fixed_id {
             Some(fixed_id) => *id == Some(fixed_id),
             None => id.is_some(),
         };
+        let registered_ids: Vec<Option<i64>> = tables
+            .iter()
+            .map(|table| registered_broker_id(table, target))
+            .collect();
+
         Some(ObservedServerStatus {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
             version: runtime.version_desc,
-            registered: !listed.is_empty() && listed.iter().all(expected),
+            registered: !registered_ids.is_empty() && registered_ids.iter().all(is_expected_id),
             group_ips: tables
                 .iter()
                 .filter_map(|table| table.broker_addr_table.get(&target.broker_name))
                 .flat_map(|group| group.broker_addrs.values())
                 .map(|address| ip_of(address).to_owned())
                 .collect(),
-            broker_id: listed.first().copied().flatten(),
+            broker_id: registered_ids.first().copied().flatten(),
             not_ready: runtime.not_ready_reason.map(without_lag),
             uses_pod_ip: config
                 .values
@@ -505,9 +547,36 @@ impl RemotingClusterAdmin {
             ..ObservedServerStatus::default()
         })
     }
+
+    /// Asks a broker for its role in its group. Returns `None` if there is nothing to ask, or if
+    /// the request fails.
+    async fn replication_status(
+        &self,
+        target: &BrokerToInspect,
+        has_failover: bool,
+    ) -> Option<ReplicationStatus> {
+        let address = &target.address;
+        if has_failover {
+            let status = ok_or_log(self.admin.failover_status(address).await)?;
+            return Some(ReplicationStatus::Failover(Box::new(status)));
+        }
+
+        match target.copies {
+            ReplicationQuery::None => None,
+            ReplicationQuery::Slaves => {
+                let status = ok_or_log(self.admin.ha_status(address).await)?;
+                Some(replication_from_ha(&status))
+            }
+            ReplicationQuery::Members => {
+                let status = ok_or_log(self.admin.dledger_status(address).await)?;
+                Some(ReplicationStatus::Member(member_from_dledger(&status)))
+            }
+        }
+    }
 }
 
-/// The status only says that a server does not answer, so the reason is logged.
+/// Logs the error of a failed request, because the cluster's status says only that the server does
+/// not respond.
 fn ok_or_log<T>(response: admin::Result<T>) -> Option<T> {
     response
         .inspect_err(|error| tracing::info!(%error, "cannot observe a server"))
@@ -518,8 +587,8 @@ fn is_on(config: &BTreeMap<String, String>, key: &str) -> bool {
     config.get(key).is_some_and(|value| value == "true")
 }
 
-/// Whether the response came from this broker. After a pod is gone, another one may have its
-/// address.
+/// Whether the config `values` belong to the broker `target`. After a pod is gone, another pod may
+/// get its address.
 fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerToInspect) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)
@@ -542,6 +611,7 @@ fn replication_from_ha(status: &HARuntimeInfo) -> ReplicationStatus {
             end: status.ha_client_runtime_info.max_offset,
         };
     }
+
     let slaves = status.ha_connection_info.iter().map(|slave| ObservedSlave {
         ip: ip_of(&slave.addr).to_owned(),
         in_sync: slave.in_sync,
@@ -579,7 +649,7 @@ fn member_from_dledger(status: &DLedgerStatus) -> ObservedRaftMember {
     }
 }
 
-/// Who a member says that it is, if it leads.
+/// Returns the identity that a dledger member reports, if it is the leader.
 fn dledger_leader(status: DLedgerStatus) -> Option<MemberIdentity> {
     member_from_dledger(&status)
         .leads
@@ -589,7 +659,7 @@ fn dledger_leader(status: DLedgerStatus) -> Option<MemberIdentity> {
         })
 }
 
-/// Who a member says that it is, if it is the master.
+/// Returns the identity that a member of a failover group reports, if it is the master.
 fn failover_master(status: ReplicaFailoverStatus) -> Option<MemberIdentity> {
     status.is_master.then_some(MemberIdentity::Failover {
         cluster: status.report.cluster,

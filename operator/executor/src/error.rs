@@ -3,7 +3,7 @@ use admin::AdminError;
 /// Why a request to a broker or name server failed. The text appears in conditions.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminRequestError {
-    /// The server refused it with this remark.
+    /// The server rejected the request with this remark.
     #[error("{0}")]
     Refused(String),
     #[error(transparent)]

@@ -1,6 +1,6 @@
-//! Changes running brokers: sets keys that take effect at once, changes the members of dledger
-//! groups, and creates topics and consumer groups on brokers that need them because groups come or
-//! go.
+//! Changes running brokers: sets dynamic config keys, changes the members of dledger groups, and
+//! copies topics and consumer groups to the brokers that need them when groups are added or
+//! removed.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use operator_core::{listeners, names};
 
 use crate::cluster_admin::ClusterAdmin;
 
-/// A change that the user should hear of, with the fields of a Kubernetes event.
+/// A change to report to the user, with the fields of a Kubernetes event.
 #[derive(Debug)]
 pub struct ClusterEvent {
     pub reason: &'static str,
@@ -23,7 +23,7 @@ pub struct ClusterEvent {
     pub note: String,
 }
 
-/// What was done and what failed. The next reconcile tries again.
+/// What executing a plan has achieved, and what failed. The next reconcile retries the failures.
 #[derive(Debug, Default)]
 pub struct PlanExecutionReport {
     pub events: Vec<ClusterEvent>,
@@ -32,7 +32,8 @@ pub struct PlanExecutionReport {
     pub refusals: Vec<RejectedSpecChange>,
 }
 
-/// Sends the requests of a plan. The caller applies its objects before, and restarts pods after.
+/// Sends the requests of a plan to the servers. The caller applies the plan's objects before this
+/// call, and restarts pods after it.
 pub async fn execute(
     admin: &dyn ClusterAdmin,
     plan: &ReconcilePlan,
@@ -44,6 +45,7 @@ pub async fn execute(
         observed,
     };
     let mut report = PlanExecutionReport::default();
+
     if let Some(step) = plan.member_step() {
         match executor.change_members(step).await {
             Ok(event) => report.events.push(event),
@@ -52,19 +54,22 @@ pub async fn execute(
                 .add(WaitReason::MembershipChangeFailed, Some(why)),
         }
     }
-    let not_scaled = executor.scale().await.err();
-    let not_announced = executor.publish_external_addresses().await;
+
+    let scaling_problem = executor.scale().await.err();
+    let address_problem = executor.publish_external_addresses().await;
     report
         .waiting
-        .add(WaitReason::MetadataCopyFailed, not_scaled);
+        .add(WaitReason::MetadataCopyFailed, scaling_problem);
     report
         .waiting
-        .add(WaitReason::ExternalAddress, not_announced);
+        .add(WaitReason::ExternalAddress, address_problem);
+
     executor.configure(&mut report).await;
     executor.configure_sources(&mut report).await;
     report
 }
 
+/// Formats config changes as `key=value, key=value`.
 fn describe(changes: &BTreeMap<String, String>) -> String {
     Vec::from_iter(changes.iter().map(|(k, v)| format!("{k}={v}"))).join(", ")
 }
@@ -76,10 +81,14 @@ struct ReconcilePlanExecutor<'a> {
 }
 
 impl ReconcilePlanExecutor<'_> {
+    /// The `ip:port` of the server in `pod`, if the pod has an IP.
     fn address(&self, pod: &str) -> Option<String> {
-        let standard = names::group_of(pod).map_or(NAME_SERVER_PORT, |_| BROKER_PORT);
+        let default_port = names::group_of(pod).map_or(NAME_SERVER_PORT, |_| BROKER_PORT);
         let pod = self.observed.pod(pod)?;
-        Some(host_port(pod.ip.as_ref()?, pod.port.unwrap_or(standard)))
+        Some(host_port(
+            pod.ip.as_ref()?,
+            pod.port.unwrap_or(default_port),
+        ))
     }
 
     async fn change_members(&self, step: &PlannedMembershipStep) -> Result<ClusterEvent, String> {
@@ -92,6 +101,7 @@ impl ReconcilePlanExecutor<'_> {
             .change_members(&address, &step.group, change)
             .await
             .map_err(|e| format!("{leader} has not changed the members yet ({change}): {e}"))?;
+
         let note = format!("{} {change}: {}", step.group, step.why);
         let namespace = &self.plan.cluster.namespace;
         tracing::info!(namespace, note, "changing the members of a group");
@@ -106,10 +116,12 @@ impl ReconcilePlanExecutor<'_> {
         })
     }
 
-    /// Carries out the steps towards another number of groups.
+    /// Executes the steps that change the number of broker groups: copies metadata, and then
+    /// updates the queues of order topics.
     async fn scale(&self) -> Result<(), String> {
         let scaling = &self.plan.scaling;
         let namespace = &self.plan.cluster.namespace;
+
         for copy in &scaling.copies {
             let from = &copy.from;
             let to = &copy.to;
@@ -120,10 +132,12 @@ impl ReconcilePlanExecutor<'_> {
                 .copy_metadata(&source, &target, copy)
                 .await
                 .map_err(|e| format!("{to} does not have the topics of {from} yet: {e}"))?;
+
             let topics = copy.topics.len();
             let groups = copy.consumer_groups.len();
             tracing::info!(namespace, from, to, topics, groups, "metadata copied");
         }
+
         if scaling.orders.is_empty() {
             return Ok(());
         }
@@ -135,33 +149,39 @@ impl ReconcilePlanExecutor<'_> {
             .filter(|pod| pod.name.starts_with(&prefix))
             .filter_map(|pod| self.address(&pod.name))
             .collect();
+
         self.admin
             .set_order_topics(&name_servers, &scaling.orders)
             .await
             .map_err(|e| {
-                format!("the name servers do not take the new queues of order topics: {e}")
+                format!("the name servers have not accepted the new queues of order topics: {e}")
             })
     }
 
-    /// Tells the name servers the addresses of the listeners. Returns what is not there yet.
+    /// Publishes the listeners' addresses to the name servers. Returns a message about the first
+    /// address that is still missing or could not be published.
     async fn publish_external_addresses(&self) -> Option<String> {
-        self.plan.cluster.listeners.first()?;
+        if self.plan.cluster.listeners.is_empty() {
+            return None;
+        }
+
         let table = listeners::address_mapping(self.observed);
-        let mut missing = self
+        let mut problem = self
             .observed
             .listeners
             .values()
-            .find_map(|own| own.missing.clone());
+            .find_map(|listener| listener.missing.clone());
+
         for (pod, ip) in listeners::name_servers(&self.plan.cluster, self.observed) {
             let name = &pod.name;
             let server = host_port(ip, NAME_SERVER_PORT);
             if let Err(e) = self.admin.publish_external_addresses(&server, &table).await {
-                missing.get_or_insert_with(|| {
-                    format!("{name} does not take the addresses of the listeners: {e}")
+                problem.get_or_insert_with(|| {
+                    format!("{name} has not accepted the addresses of the listeners: {e}")
                 });
             }
         }
-        missing
+        problem
     }
 
     /// Sets keys in the Apache masters from which the cluster takes over.
@@ -176,19 +196,21 @@ impl ReconcilePlanExecutor<'_> {
                 }),
                 Err(e) => report.refusals.push(RejectedSpecChange {
                     reason: RefusalReason::TakeoverRefused,
-                    message: format!("the old master {address} does not take {pairs}: {e}"),
+                    message: format!("the old master {address} has not accepted {pairs}: {e}"),
                 }),
             }
         }
     }
 
-    /// Sets keys in brokers. If a broker refuses one, the others still get theirs.
+    /// Sets config keys in running brokers. If one broker rejects its keys, the others are still
+    /// updated.
     async fn configure(&self, report: &mut PlanExecutionReport) {
         let namespace = &self.plan.cluster.namespace;
         for BrokerConfigUpdate { pod, changes } in &self.plan.configure {
             let Some(broker) = self.address(pod) else {
                 continue;
             };
+
             let pairs = describe(changes);
             match self.admin.configure(&broker, changes).await {
                 Ok(()) => {
@@ -206,7 +228,7 @@ impl ReconcilePlanExecutor<'_> {
                 }
                 Err(e) => report.refusals.push(RejectedSpecChange {
                     reason: RefusalReason::ConfigRefused,
-                    message: format!("spec.broker.config: {pod} does not take {pairs}: {e}"),
+                    message: format!("spec.broker.config: {pod} has not accepted {pairs}: {e}"),
                 }),
             }
         }

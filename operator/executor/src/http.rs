@@ -12,7 +12,7 @@ use hyper_util::rt::TokioExecutor;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// Why a request got no `200 OK`. The text continues a sentence that begins with the server.
+/// Why a request got no `200 OK`. The text is meant to follow the server's name in a sentence.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     #[error("does not answer")]
@@ -23,7 +23,7 @@ pub enum HttpError {
     Status { status: StatusCode, body: String },
 }
 
-/// The client's own text is only "client error (Connect)".
+/// Returns the text of the innermost error, because hyper's own is only "client error (Connect)".
 fn root_cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
@@ -33,7 +33,8 @@ pub async fn get(url: &str, timeout: Duration) -> Result<Bytes, HttpError> {
     send(Request::get(url), timeout).await
 }
 
-/// Each request has its own connection, because the address of a pod may pass to another one.
+/// Sends a request and returns the body of the response. Each request opens a new connection,
+/// because the address of a pod may pass to another pod.
 pub(crate) async fn send(request: Builder, timeout: Duration) -> Result<Bytes, HttpError> {
     let exchange = async {
         let client = Client::builder(TokioExecutor::new()).build_http();
@@ -45,6 +46,7 @@ pub(crate) async fn send(request: Builder, timeout: Duration) -> Result<Bytes, H
     let (status, body) = tokio::time::timeout(timeout, exchange)
         .await
         .map_err(|_| HttpError::Timeout)??;
+
     if status == StatusCode::OK {
         return Ok(body);
     }

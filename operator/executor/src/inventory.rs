@@ -7,42 +7,50 @@ use admin::AdminClient;
 use operator_core::plan::scaling::{BrokerMetadataInventory, TopicSummary};
 use protocol::body::DataVersion;
 
-/// Limit of remembered inventories. When it is reached, all are forgotten and read once more.
+/// Maximum number of cached inventories. When it is reached, the whole cache is cleared.
 const MAX_CACHE_ENTRIES: usize = 1_000;
 
-/// What was read last of each broker, with the versions of its tables. Unchanged tables are not
-/// read again.
+/// The last inventory read from each broker, with the versions of its tables, so that unchanged
+/// tables are not read again.
 #[derive(Default)]
 pub(super) struct MetadataInventoryCache(
     Mutex<HashMap<String, (MetadataVersions, Arc<BrokerMetadataInventory>)>>,
 );
 
-/// Versions of the topics and of the consumer groups.
+/// The versions of a broker's topic table and of its consumer group table.
 type MetadataVersions = (DataVersion, DataVersion);
 
 impl MetadataInventoryCache {
-    /// `None` if the broker does not answer.
+    /// Returns the current inventory of a broker, or `None` if the broker does not respond.
     pub(super) async fn fetch(
         &self,
         admin: &AdminClient,
         broker: &str,
     ) -> Option<Arc<BrokerMetadataInventory>> {
-        let known = self.0.lock().ok()?.get(broker).cloned();
-        let versions = known.as_ref().map(|(versions, _)| *versions);
-        let topics = admin.user_topics(broker, versions.map(|v| v.0));
-        let topics = topics.await.ok()?;
-        let groups = admin.changed_subscription_groups(broker, versions.map(|v| v.1));
-        let groups = groups.await.ok()?;
-        let mut inventory = match (&known, &topics, &groups) {
-            (Some((_, known)), None, None) => return Some(Arc::clone(known)),
-            (Some((_, known)), ..) => BrokerMetadataInventory::clone(known),
+        let cached = self.0.lock().ok()?.get(broker).cloned();
+        let cached_versions = cached.as_ref().map(|(versions, _)| *versions);
+
+        // Each of these requests returns a table only if its version has changed.
+        let topics = admin
+            .user_topics(broker, cached_versions.map(|v| v.0))
+            .await
+            .ok()?;
+        let groups = admin
+            .changed_subscription_groups(broker, cached_versions.map(|v| v.1))
+            .await
+            .ok()?;
+        let mut inventory = match (&cached, &topics, &groups) {
+            (Some((_, previous)), None, None) => return Some(Arc::clone(previous)),
+            (Some((_, previous)), ..) => BrokerMetadataInventory::clone(previous),
             (None, ..) => BrokerMetadataInventory::default(),
         };
-        let mut versions = versions.unwrap_or_default();
+
+        let mut versions = cached_versions.unwrap_or_default();
         if let Some(table) = topics {
             versions.0 = table.data_version;
-            let rows = table.topic_config_table.into_iter();
-            inventory.topics = rows
+            inventory.topics = table
+                .topic_config_table
+                .into_iter()
                 .map(|(name, config)| (name, TopicSummary::from(&config)))
                 .collect();
         }
@@ -50,17 +58,19 @@ impl MetadataInventoryCache {
             versions.1 = table.data_version;
             inventory.consumer_groups = table.subscription_group_table.into_keys().collect();
         }
+
         let inventory = Arc::new(inventory);
-        let mut all = self.0.lock().ok()?;
-        if all.len() >= MAX_CACHE_ENTRIES {
-            all.clear();
+        let mut entries = self.0.lock().ok()?;
+        if entries.len() >= MAX_CACHE_ENTRIES {
+            entries.clear();
         }
-        all.insert(broker.to_owned(), (versions, Arc::clone(&inventory)));
+        entries.insert(broker.to_owned(), (versions, Arc::clone(&inventory)));
         Some(inventory)
     }
 }
 
-/// Adds the users of a broker, if the cluster has any. `None` if the broker does not answer.
+/// Adds a broker's users to its inventory, if the cluster has users. Returns `None` if the broker
+/// does not respond.
 pub(super) async fn add_users(
     mut inventory: Arc<BrokerMetadataInventory>,
     admin: &AdminClient,

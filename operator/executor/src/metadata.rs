@@ -24,25 +24,30 @@ use serde::de::DeserializeOwned;
 
 use crate::error::AdminRequestError;
 
-/// Topics or consumer groups in one request. A broker creates so many well within the time limit.
+/// Maximum number of topics or consumer groups in one request. A broker creates this many well
+/// within the timeout.
 const BATCH_SIZE: usize = 1_000;
-/// Up to so many names are asked for one by one, all at once. For more, the whole table is read.
+/// Up to this many names are read with one request each, concurrently. For more names, the whole
+/// table is read.
 const MAX_SINGLE_READS: usize = 64;
 
-/// Requests to brokers and name servers; tests replace this trait.
+/// A client for the topics, consumer groups and users of a cluster. Tests substitute their own
+/// implementation.
 #[async_trait]
 pub trait MetadataAdmin: Send + Sync + 'static {
-    /// The same with another client, for brokers that want a user or TLS.
+    /// Returns a copy that sends its requests through `client`, for brokers that require
+    /// authentication or TLS.
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn MetadataAdmin>;
 
-    /// The version of the broker's table, which changes with every row. `None` if it has none.
+    /// Returns the version of the broker's table, which changes whenever a row does. Returns `None`
+    /// if the table has no version.
     async fn version(
         &self,
         broker: &str,
         kind: MetadataResourceKind,
     ) -> Result<Option<DataVersion>, AdminRequestError>;
 
-    /// What the broker has under these names.
+    /// Returns the broker's rows with these names.
     async fn table(
         &self,
         broker: &str,
@@ -50,17 +55,17 @@ pub trait MetadataAdmin: Send + Sync + 'static {
         names: &BTreeSet<String>,
     ) -> Result<BrokerMetadataTable, AdminRequestError>;
 
-    /// The number of the topic's queues up to the last one that has messages.
+    /// Returns the number of the topic's queues up to and including the last one that has messages.
     async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, AdminRequestError>;
 
-    /// Makes changes of one kind. Of topics and consumer groups, a broker makes all or none.
+    /// Applies changes of one kind. For topics and consumer groups, the broker applies all or none.
     async fn change(
         &self,
         broker: &str,
         changes: &[PlannedMetadataChange],
     ) -> Result<(), MetadataChangeFailure>;
 
-    /// Deletes it with everything that belongs to it.
+    /// Deletes a topic, consumer group or user from a broker, with everything that belongs to it.
     async fn delete(
         &self,
         broker: &str,
@@ -68,8 +73,8 @@ pub trait MetadataAdmin: Send + Sync + 'static {
         name: &str,
     ) -> Result<(), AdminRequestError>;
 
-    /// Deletes the routes of what was deleted in all brokers of a cluster. `name_servers` is a list
-    /// such as `host:port;host2:port`.
+    /// Deletes the routes of a topic or consumer group that all brokers of `cluster` have deleted.
+    /// `name_servers` is a list such as `host:port;host2:port`.
     async fn delete_routes(
         &self,
         name_servers: &str,
@@ -83,21 +88,23 @@ pub trait MetadataAdmin: Send + Sync + 'static {
 #[derive(Debug, PartialEq, Eq)]
 pub struct MetadataTableVersions(Vec<DataVersion>);
 
-/// Asks all masters there are for the version of a table. `None` if one of them tells none.
+/// Asks all available masters for the version of a table. Returns `None` if any of them fails or
+/// reports no version.
 pub async fn versions(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
     masters: &BTreeMap<&str, Result<&str, String>>,
 ) -> Option<MetadataTableVersions> {
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     for master in masters.values().flatten() {
-        asked.push(admin.version(master, kind));
+        requests.push(admin.version(master, kind));
     }
-    let all: Option<Vec<_>> = try_join_all(asked).await.ok()?.into_iter().collect();
-    all.map(MetadataTableVersions)
+    let table_versions: Option<Vec<_>> = try_join_all(requests).await.ok()?.into_iter().collect();
+    table_versions.map(MetadataTableVersions)
 }
 
-/// Reads what a broker group has under `names`. `master` is its address, or why there is none.
+/// Reads the rows with `names` from the broker group `name`. `master` is the address of the group's
+/// master, or the reason why it has none.
 pub async fn read_group(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
@@ -113,23 +120,27 @@ pub async fn read_group(
             .map_err(|error| format!("{name} did not answer: {error}")),
         Err(why) => Err(why.clone()),
     };
+
     let mut in_use = BTreeMap::new();
     if let (MetadataResourceKind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
         for topic in topics::shrinking(declared, table) {
-            // Without a response, the queues stay.
+            // If the request fails, the topic keeps its queues.
             if let Ok(queues) = admin.queues_in_use(address, &topic).await {
                 in_use.insert(topic, queues);
             }
         }
     }
+
     BrokerGroupMetadata {
         in_use,
         ..BrokerGroupMetadata::new(name, table)
     }
 }
 
-/// Makes the changes of one broker in batches. One that is refused is halved until the cause is
-/// found. After a failure of the connection, the rest would fail as well.
+/// Applies the changes of one broker in batches.
+///
+/// A rejected batch is bisected until the offending change is found. After any other failure, such
+/// as a lost connection, the remaining batches fail without being sent.
 async fn apply_to_broker(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
@@ -138,14 +149,16 @@ async fn apply_to_broker(
     changes: Vec<PlannedMetadataChange>,
 ) -> MetadataChangeFailures {
     let mut failures = MetadataChangeFailures::new();
-    let mut gone: Option<MetadataChangeFailure> = None;
-    let size = match kind {
+    let mut fatal_failure: Option<MetadataChangeFailure> = None;
+    let batch_size = match kind {
         MetadataResourceKind::User => 1,
         MetadataResourceKind::Topic | MetadataResourceKind::ConsumerGroup => BATCH_SIZE,
     };
-    let mut batches: Vec<&[PlannedMetadataChange]> = changes.chunks(size).rev().collect();
+
+    // The batches form a stack, with the next one at the end.
+    let mut batches: Vec<&[PlannedMetadataChange]> = changes.chunks(batch_size).rev().collect();
     while let Some(batch) = batches.pop() {
-        let result = match &gone {
+        let result = match &fatal_failure {
             Some(failure) => Err(failure.clone()),
             None => admin.change(broker, batch).await,
         };
@@ -173,14 +186,16 @@ async fn apply_to_broker(
                         failure.clone(),
                     );
                 }
-                gone = Some(failure).filter(|failure| !failure.refused);
+                if !failure.refused {
+                    fatal_failure = Some(failure);
+                }
             }
         }
     }
     failures
 }
 
-/// Makes the changes of a plan on all masters at once.
+/// Applies the changes of a plan to all masters concurrently.
 pub async fn apply_changes(
     admin: &dyn MetadataAdmin,
     kind: MetadataResourceKind,
@@ -190,17 +205,23 @@ pub async fn apply_changes(
 ) -> MetadataChangeFailures {
     let by_broker = masters.iter().filter_map(|(name, master)| {
         let master = master.as_ref().ok()?;
-        let own = changes
+        let broker_changes = changes
             .iter()
             .filter(|c| c.broker == *name)
             .cloned()
             .collect();
-        Some(apply_to_broker(admin, kind, namespace, master, own))
+        Some(apply_to_broker(
+            admin,
+            kind,
+            namespace,
+            master,
+            broker_changes,
+        ))
     });
     join_all(by_broker).await.into_iter().flatten().collect()
 }
 
-/// The implementation over RocketMQ's protocol.
+/// A [`MetadataAdmin`] that uses RocketMQ's remoting protocol.
 pub struct RemotingMetadataAdmin {
     admin: AdminClient,
 }
@@ -224,6 +245,7 @@ fn owned_topics(kind: MetadataResourceKind, name: &str) -> Vec<String> {
     }
 }
 
+/// Keeps the rows with these names, and converts each of them with `entry`.
 fn select<T>(
     rows: BTreeMap<String, T>,
     names: &BTreeSet<String>,
@@ -236,6 +258,7 @@ fn select<T>(
 }
 
 impl RemotingMetadataAdmin {
+    /// Sends a request, and parses the body of the response as JSON.
     async fn json<T: DeserializeOwned>(
         &self,
         broker: &str,
@@ -248,7 +271,7 @@ impl RemotingMetadataAdmin {
         })
     }
 
-    /// One topic or consumer group, if the broker has it.
+    /// Reads one topic or consumer group. Returns `None` if the broker does not have it.
     async fn row(
         &self,
         broker: &str,
@@ -259,24 +282,28 @@ impl RemotingMetadataAdmin {
             let topic = self.admin.topic_config(broker, name).await?;
             return Ok(topic.map(BrokerMetadataEntry::Topic));
         }
-        let request = RemotingCommand::request(request_code::GET_SUBSCRIPTIONGROUP_CONFIG);
-        let request = request.with_ext(protocol::constants::AUTO_CREATE_FIELD, "false");
-        match self.json(broker, request.with_ext("group", name)).await {
+
+        let request = RemotingCommand::request(request_code::GET_SUBSCRIPTIONGROUP_CONFIG)
+            .with_ext(protocol::constants::AUTO_CREATE_FIELD, "false")
+            .with_ext("group", name);
+        match self.json(broker, request).await {
             Err(error) if error.code() == Some(response_code::SUBSCRIPTION_GROUP_NOT_EXIST) => {
                 Ok(None)
             }
-            found => Ok(Some(BrokerMetadataEntry::ConsumerGroup(found?))),
+            response => Ok(Some(BrokerMetadataEntry::ConsumerGroup(response?))),
         }
     }
 
+    /// Writes users one at a time, and topics and consumer groups in one request each.
     async fn write(&self, broker: &str, changes: &[PlannedMetadataChange]) -> admin::Result<()> {
         let mut topic_config_list = Vec::new();
         let mut group_config_list = Vec::new();
         for change in changes {
             let before = change.before.as_ref();
-            let none = BTreeMap::new();
-            let old = before.and_then(BrokerMetadataEntry::attributes);
-            let patch = |new| attribute_patch(old.unwrap_or(&none), new);
+            let no_attributes = BTreeMap::new();
+            let old_attributes = before.and_then(BrokerMetadataEntry::attributes);
+            let patch = |new| attribute_patch(old_attributes.unwrap_or(&no_attributes), new);
+
             match &change.after {
                 BrokerMetadataEntry::Topic(topic) => topic_config_list.push(TopicConfig {
                     attributes: patch(&topic.attributes),
@@ -294,6 +321,7 @@ impl RemotingMetadataAdmin {
                 }
             }
         }
+
         if !topic_config_list.is_empty() {
             let list = CreateTopicListRequestBody { topic_config_list };
             self.admin.create_topics(broker, &list).await?;
@@ -324,7 +352,8 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         struct TablePage {
             data_version: Option<DataVersion>,
         }
-        let (code, from, most) = match kind {
+
+        let (code, start_field, limit_field) = match kind {
             MetadataResourceKind::Topic => (
                 request_code::GET_ALL_TOPIC_CONFIG,
                 "topicSeq",
@@ -337,9 +366,11 @@ impl MetadataAdmin for RemotingMetadataAdmin {
             ),
             MetadataResourceKind::User => return Ok(None),
         };
+
+        // Every page carries the version, so the smallest one is enough.
         let one_row = RemotingCommand::request(code)
-            .with_ext(from, "0")
-            .with_ext(most, "1");
+            .with_ext(start_field, "0")
+            .with_ext(limit_field, "1");
         Ok(self.json::<TablePage>(broker, one_row).await?.data_version)
     }
 
@@ -352,20 +383,22 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         Ok(match kind {
             MetadataResourceKind::User => users::read(&self.admin, broker, names).await?,
             _ if names.len() <= MAX_SINGLE_READS => {
-                let rows = try_join_all(names.iter().map(|name| self.row(broker, kind, name)));
-                let rows = rows.await?;
-                let all = names.iter().zip(rows);
-                all.filter_map(|(name, row)| Some((name.clone(), row?)))
+                let requests = names.iter().map(|name| self.row(broker, kind, name));
+                let rows = try_join_all(requests).await?;
+                names
+                    .iter()
+                    .zip(rows)
+                    .filter_map(|(name, row)| Some((name.clone(), row?)))
                     .collect()
             }
             MetadataResourceKind::Topic => {
-                let all = self.admin.topic_configs(broker).await?;
-                select(all.topic_config_table, names, BrokerMetadataEntry::Topic)
+                let topics = self.admin.topic_configs(broker).await?;
+                select(topics.topic_config_table, names, BrokerMetadataEntry::Topic)
             }
             MetadataResourceKind::ConsumerGroup => {
-                let all = self.admin.subscription_groups(broker).await?;
+                let groups = self.admin.subscription_groups(broker).await?;
                 select(
-                    all.subscription_group_table,
+                    groups.subscription_group_table,
                     names,
                     BrokerMetadataEntry::ConsumerGroup,
                 )
@@ -375,11 +408,11 @@ impl MetadataAdmin for RemotingMetadataAdmin {
 
     async fn queues_in_use(&self, broker: &str, topic: &str) -> Result<i32, AdminRequestError> {
         let stats = self.admin.topic_stats(broker, topic).await?;
-        let filled = stats
+        let nonempty_queues = stats
             .offset_table
             .iter()
             .filter(|(_, offsets)| offsets.max_offset > offsets.min_offset);
-        Ok(filled
+        Ok(nonempty_queues
             .map(|(queue, _)| queue.queue_id + 1)
             .max()
             .unwrap_or(0))
@@ -390,12 +423,12 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         broker: &str,
         changes: &[PlannedMetadataChange],
     ) -> Result<(), MetadataChangeFailure> {
-        let done = self.write(broker, changes).await;
-        done.map_err(|error| match error {
+        let result = self.write(broker, changes).await;
+        result.map_err(|error| match error {
             AdminError::Refused { code, remark, .. } => MetadataChangeFailure {
                 refused: match code {
                     response_code::INVALID_PARAMETER | response_code::SYSTEM_ERROR => true,
-                    // So brokers answer to users and permissions that cannot be.
+                    // Brokers use this code to reject an invalid user or permission.
                     response_code::NO_PERMISSION => {
                         changes.iter().any(|c| c.after.as_user().is_some())
                     }
@@ -425,6 +458,7 @@ impl MetadataAdmin for RemotingMetadataAdmin {
             }
             MetadataResourceKind::User => self.admin.delete_user(broker, name).await?,
         }
+
         for topic in owned_topics(kind, name) {
             match self.admin.delete_topic_in_broker(broker, &topic).await {
                 Err(error) if error.code() == Some(response_code::TOPIC_NOT_EXIST) => {}

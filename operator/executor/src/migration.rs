@@ -1,4 +1,4 @@
-//! Asks the masters of Apache RocketMQ from which a cluster takes over.
+//! Inspects the Apache RocketMQ masters from which a cluster takes over.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use protocol::body::ConsumerOffsetSerializeWrapper;
 use protocol::constants::MASTER_ID;
 use protocol::{RemotingCommand, json, request_code};
 
-/// A slave copies offsets every second and topics every third. It gets this many rounds to show
-/// what its master had before them.
+/// How many times a slave's metadata is compared with a snapshot of its master's before it is
+/// reported as incomplete. A slave copies offsets every second, and topics every third second.
 const COMPARISONS: u32 = 8;
 const COMPARISON_PAUSE: Duration = Duration::from_millis(500);
 
-/// The group whose old master is asked.
+/// A broker group whose old master is to be inspected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceToInspect {
     /// The old name servers, separated by `;`.
@@ -24,22 +24,35 @@ pub struct SourceToInspect {
     pub successor: Option<String>,
 }
 
-/// `admin` has the old name servers. The error is a sentence for the status.
+/// Returns the report of a group's old master. `admin` must use the old name servers. The error is
+/// a sentence for the cluster's status.
 pub(crate) async fn inspect(
     admin: &AdminClient,
     target: &SourceToInspect,
 ) -> Result<ObservedSourceBroker, String> {
     let name = &target.broker_name;
     let cluster = &target.cluster_name;
-    let table = admin.cluster_info().await;
-    let table =
-        table.map_err(|e| format!("the old name servers do not answer the operator: {e}"))?;
+    let table = admin
+        .cluster_info()
+        .await
+        .map_err(|e| format!("the old name servers do not answer the operator: {e}"))?;
     let group = table.broker_addr_table.get(name);
-    let listed = [MASTER_ID, RETIRED_ID].map(|id| group?.broker_addrs.get(&id));
-    for address in listed.into_iter().flatten() {
-        let failed = |e| format!("the old master {address} does not answer the operator: {e}");
-        let mut keys = admin.broker_config(address).await.map_err(failed)?.values;
-        let runtime = admin.broker_runtime_info(address).await.map_err(failed)?;
+    let candidates = [MASTER_ID, RETIRED_ID].map(|id| group?.broker_addrs.get(&id));
+
+    for address in candidates.into_iter().flatten() {
+        let describe_failure =
+            |e| format!("the old master {address} does not answer the operator: {e}");
+        let mut keys = admin
+            .broker_config(address)
+            .await
+            .map_err(describe_failure)?
+            .values;
+        let runtime = admin
+            .broker_runtime_info(address)
+            .await
+            .map_err(describe_failure)?;
+
+        // A broker with this field is one of ours, not the Apache master.
         if runtime.rocket_cluster_version.is_some() {
             continue;
         }
@@ -51,6 +64,7 @@ pub(crate) async fn inspect(
                 "{address} belongs to the cluster {other}: create this RocketCluster again with that spec.clusterName"
             ));
         }
+
         keys.retain(|key, _| SOURCE_KEYS.contains(&key.as_str()));
         let (start, end) = runtime
             .commit_log_min_offset
@@ -64,24 +78,26 @@ pub(crate) async fn inspect(
             keys,
             metadata: None,
         };
+
         if let Some(successor) = &target.successor
             && source.is_closed()
             && !source.is_retired()
         {
-            let lacks = missing_metadata(admin, address, successor).await;
-            source.metadata = Some(match lacks {
+            source.metadata = Some(match missing_metadata(admin, address, successor).await {
                 Ok(None) => Ok(()),
-                Ok(Some(what)) => Err(format!("has not copied {what}")),
+                Ok(Some(item)) => Err(format!("has not copied {item}")),
                 Err(error) => Err(format!("cannot be compared with the old master: {error}")),
             });
         }
         return Ok(source);
     }
+
     Err(format!(
-        "the old name servers know no running master {name} of Apache RocketMQ: start it, or check spec.broker.names"
+        "the old name servers list no running Apache RocketMQ master for {name}: start it, or check spec.broker.names"
     ))
 }
 
+/// Reads all consumer offsets of a broker.
 async fn offsets(
     admin: &AdminClient,
     broker: &str,
@@ -94,7 +110,8 @@ async fn offsets(
     json::from_slice(&response.body).map_err(|e| e.to_string())
 }
 
-/// A topic or a consumer offset that the source has now, and that the successor does not get.
+/// Describes a topic or consumer offset that the source has now, and that the successor still lacks
+/// after [`COMPARISONS`] attempts. Returns `None` if the successor has everything.
 async fn missing_metadata(
     admin: &AdminClient,
     source: &str,
@@ -103,33 +120,37 @@ async fn missing_metadata(
     let topics = admin
         .user_topics(source, None)
         .await
-        .map_err(|e| e.to_string())?;
-    let topics = topics.unwrap_or_default().topic_config_table;
-    let mut wanted = offsets(admin, source).await?.offset_table;
+        .map_err(|e| e.to_string())?
+        .unwrap_or_default()
+        .topic_config_table;
+    let mut source_offsets = offsets(admin, source).await?.offset_table;
     // Apache's broker keeps the offsets of deleted topics.
-    wanted.retain(|key, _| {
+    source_offsets.retain(|key, _| {
         key.split_once('@')
             .is_some_and(|(topic, _)| topics.contains_key(topic))
     });
+
     let mut missing = None;
     for _ in 0..COMPARISONS {
-        let own = admin
+        let copied_topics = admin
             .topic_configs(successor)
             .await
             .map_err(|e| e.to_string())?;
-        let copied = offsets(admin, successor).await?.offset_table;
-        let topic = topics
+        let copied_offsets = offsets(admin, successor).await?.offset_table;
+
+        let missing_topic = topics
             .keys()
-            .find(|name| !own.topic_config_table.contains_key(*name));
-        let behind = wanted.iter().find(|(key, queues)| {
-            let own = |queue| copied.get(*key)?.get(queue);
+            .find(|name| !copied_topics.topic_config_table.contains_key(*name));
+        let lagging_offsets = source_offsets.iter().find(|(key, queues)| {
+            let copied_offset = |queue| copied_offsets.get(*key)?.get(queue);
             queues
                 .iter()
-                .any(|(queue, offset)| own(queue) < Some(offset))
+                .any(|(queue, offset)| copied_offset(queue) < Some(offset))
         });
-        missing = topic
+        missing = missing_topic
             .map(|name| format!("the topic {name}"))
-            .or(behind.map(|(key, _)| format!("the offsets of {key}")));
+            .or(lagging_offsets.map(|(key, _)| format!("the offsets of {key}")));
+
         if missing.is_none() {
             break;
         }

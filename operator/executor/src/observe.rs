@@ -1,4 +1,4 @@
-//! Adds the reports of the servers to what is known of a cluster's pods.
+//! Adds the servers' reports to the observed state of a cluster's pods.
 
 use std::collections::BTreeMap;
 
@@ -21,74 +21,92 @@ use crate::cluster_admin::{
 };
 use crate::migration::SourceToInspect;
 
-/// Asks all running processes for their reports.
+/// Asks all running servers for their reports, and stores them in `observed`.
 pub async fn observe(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
-    // Servers that the spec stops may have to go on running.
+    // Servers that the spec stops may have to keep running for now.
     let mut cluster = cluster.clone();
     postpone_stops(&mut cluster, observed);
-    let cluster = &cluster;
-    let asks = required_reports(cluster, observed);
+    let required = required_reports(&cluster, observed);
     let mut request = InspectServersRequest {
-        inventory: asks.inventory,
-        users: asks.users,
-        readers: asks.readers,
-        unread: asks.unread.map(|group| cluster.broker.name(group)),
+        inventory: required.inventory,
+        users: required.users,
+        readers: required.readers,
+        unread: required.unread.map(|group| cluster.broker.name(group)),
         ..InspectServersRequest::default()
     };
-    let mut all = with_existing_brokers(cluster, observed);
-    // The plan reports a refusal.
-    let _ = migration::recall(&mut all, observed);
-    // They come first: a log that has reached the end of its source's still has it.
-    observe_sources(servers, &all, observed).await;
+
+    let mut full_cluster = with_existing_brokers(&cluster, observed);
+    // An error can be ignored here, because the plan reports it.
+    let _ = migration::recall(&mut full_cluster, observed);
+
+    // The migration sources are read before our brokers, so that a broker that has caught up with
+    // its source is also seen to have reached the end of the source's log.
+    observe_sources(servers, &full_cluster, observed).await;
+
+    add_targets(&mut request, &cluster, &full_cluster, observed);
+    let mut reports = servers.inspect(request).await;
+    for pod in &mut observed.pods {
+        pod.server = reports.remove(&pod.name);
+    }
+
+    check_sends(servers, &cluster, observed).await;
+}
+
+/// Adds every running name server and broker to `request`. `full_cluster` is `cluster` extended by
+/// [`with_existing_brokers`].
+fn add_targets(
+    request: &mut InspectServersRequest,
+    cluster: &ValidatedClusterSpec,
+    full_cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) {
     let copies = match cluster.mode {
         ClusterMode::DLedger => ReplicationQuery::Members,
         // A single master may still have slaves that are being removed.
         _ => ReplicationQuery::Slaves,
     };
-    for wanted in desired_pods(&all) {
-        let pod = observed.pod(&wanted.pod).filter(|pod| !pod.terminating);
+
+    for desired in desired_pods(full_cluster) {
+        let pod = observed.pod(&desired.pod).filter(|pod| !pod.terminating);
         let Some(ip) = pod.and_then(|pod| pod.ip.as_deref()) else {
             continue;
         };
         let port = pod.and_then(|pod| pod.port);
-        match wanted.component {
+
+        match desired.component {
             ClusterComponent::Console => {}
             ClusterComponent::NameServer => {
                 request.name_servers.push(NameServerToInspect {
                     address: host_port(ip, port.unwrap_or(NAME_SERVER_PORT)),
-                    pod: wanted.pod,
+                    pod: desired.pod,
                 });
             }
             ClusterComponent::Broker => request.brokers.push(BrokerToInspect {
                 address: host_port(ip, port.unwrap_or(BROKER_PORT)),
-                broker_name: cluster.broker.name(wanted.group),
+                broker_name: cluster.broker.name(desired.group),
                 copies,
-                advertised_host: names::service_host(&wanted.pod, &cluster.namespace),
+                advertised_host: names::service_host(&desired.pod, &cluster.namespace),
                 registered_address: observed
                     .broker_ips
-                    .get(&wanted.pod)
+                    .get(&desired.pod)
                     .map(|ip| host_port(ip, port.unwrap_or(BROKER_PORT))),
                 agent: cluster
                     .broker
                     .backup
                     .as_ref()
                     .map(|_| host_port(ip, BACKUP_PORT)),
-                pod: wanted.pod,
+                pod: desired.pod,
             }),
         }
     }
-    let mut reports = servers.inspect(request).await;
-    for pod in &mut observed.pods {
-        pod.server = reports.remove(&pod.name);
-    }
-    check_sends(servers, cluster, observed).await;
 }
 
-/// Adds to the reports of masters whether a message gets through, if the plan needs to know.
+/// Sends a test message through each master for which the plan requires it, and adds the outcome to
+/// that master's report.
 async fn check_sends(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
@@ -96,9 +114,9 @@ async fn check_sends(
 ) {
     let masters = required_send_checks(cluster, observed).into_iter();
     let checks = Vec::from_iter(masters.filter_map(|(group, pod)| {
-        pod.server
-            .as_ref()
-            .filter(|server| is_master(&server.replication))?;
+        if !is_master(&pod.server.as_ref()?.replication) {
+            return None;
+        }
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
         let pod = pod.name.clone();
         let group = cluster.broker.name(group);
@@ -107,6 +125,7 @@ async fn check_sends(
             (pod, result.map_err(|error| error.to_string()))
         })
     }));
+
     let mut results: BTreeMap<_, _> = stream::iter(checks)
         .buffer_unordered(IN_FLIGHT)
         .collect()
@@ -118,7 +137,8 @@ async fn check_sends(
     }
 }
 
-/// Asks the masters of the cluster from which this one takes over, if there is one.
+/// During a migration, inspects the masters of the Apache cluster from which this cluster takes
+/// over.
 async fn observe_sources(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
@@ -127,50 +147,53 @@ async fn observe_sources(
     let Some(migration) = &cluster.broker.migration else {
         return;
     };
+
     let successor = |group: i32| {
         let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
         cluster.broker.follows_source(group).then_some(address)
     };
     let groups = cluster.broker.group_numbers();
-    let targets = groups.iter().map(|&group| SourceToInspect {
+    let targets = Vec::from_iter(groups.iter().map(|&group| SourceToInspect {
         name_servers: migration.spec.name_servers.join(";"),
         cluster_name: cluster.cluster_name.clone(),
         broker_name: cluster.broker.name(group),
         successor: successor(group),
-    });
-    let targets = Vec::from_iter(targets);
+    }));
+
     let reports = join_all(targets.iter().map(|target| servers.inspect_source(target))).await;
     observed.sources = groups.into_iter().zip(reports).collect();
 }
 
-/// The cluster with all existing groups, brokers and members of the controller, also those that
-/// the spec no longer contains. The plan may still need them.
+/// Returns `cluster` extended by all groups, brokers and controller members that still exist
+/// although the spec no longer contains them. The plan may still need them.
 pub fn with_existing_brokers(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> ValidatedClusterSpec {
-    let mut all = cluster.clone();
+    let mut full_cluster = cluster.clone();
     if let Some(controllers) = recorded_controllers(&cluster.name, observed) {
-        all.name_server.replicas = all.name_server.replicas.max(controllers);
+        full_cluster.name_server.replicas = full_cluster.name_server.replicas.max(controllers);
     }
+
     for group in observed
         .groups()
         .filter(|group| *group < operator_core::api::MAX_GROUPS)
     {
-        all.broker.add_group(group);
+        full_cluster.broker.add_group(group);
     }
-    for group in all.broker.group_numbers() {
-        let there = (0..operator_core::api::MAX_REPLICAS_PER_GROUP)
+
+    for group in full_cluster.broker.group_numbers() {
+        let highest_ordinal = (0..operator_core::api::MAX_REPLICAS_PER_GROUP)
             .filter(|ordinal| {
                 let pod = names::broker_pod(&cluster.name, group, *ordinal);
                 observed.pod(&pod).is_some()
             })
             .max();
-        let size = there.map_or(0, |ordinal| ordinal + 1);
-        if size > all.broker.replicas_per_group {
-            all.broker.staged.insert(group, size);
+        let size = highest_ordinal.map_or(0, |ordinal| ordinal + 1);
+        if size > full_cluster.broker.replicas_per_group {
+            full_cluster.broker.staged.insert(group, size);
         }
     }
-    all
+    full_cluster
 }

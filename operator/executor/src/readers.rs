@@ -1,4 +1,5 @@
-//! Reads which consumer groups have offsets on a broker, and gives others their first ones.
+//! Reads which consumer groups have offsets on a broker, and commits initial offsets for groups
+//! that have none.
 
 use std::sync::Arc;
 
@@ -9,11 +10,11 @@ use protocol::body::ConsumerOffsetSerializeWrapper;
 use protocol::constants::OFFSETS_AFTER_FIELD;
 use protocol::{RemotingCommand, json, request_code};
 
-/// Limit of the offsets that are sent to a broker at the same time.
+/// Maximum number of offset commits that are in flight to a broker.
 const MAX_COMMITS_IN_FLIGHT: usize = 32;
 
-/// Adds the readers of the inventory's topics. Consumers that broadcast commit no offsets, so they
-/// are left out.
+/// Adds to an inventory the consumer groups that read each of its topics. Broadcasting consumers
+/// commit no offsets, so they are left out.
 pub(crate) async fn add_to(
     mut inventory: Arc<BrokerMetadataInventory>,
     admin: &AdminClient,
@@ -51,7 +52,8 @@ pub(crate) async fn add_to(
     Ok(inventory)
 }
 
-/// Commits the offset of the oldest message for these consumer groups, in each queue of their topics.
+/// Commits the offset of the oldest message for these consumer groups, in each queue of their
+/// topics.
 pub(crate) async fn register(
     admin: &AdminClient,
     broker: &str,

@@ -7,13 +7,15 @@ use protocol::body::MessageQueue;
 
 use crate::error::AdminRequestError;
 
-/// A system topic that every broker has and clients may send to, and that nobody has to read.
+/// A system topic that every broker has, that clients may send to, and that nobody has to consume.
 const TOPIC: &str = "BenchmarkTest";
 const PRODUCER_GROUP: &str = "SELF_TEST_P_GROUP";
-/// With failover, an asynchronous master shows a message only when its slaves have it.
+/// How often to try reading the message. With failover, an asynchronous master makes a message
+/// visible only once its slaves have it.
 const READ_ATTEMPTS: u32 = 20;
 const READ_PAUSE: Duration = Duration::from_millis(50);
 
+/// Sends a message to `master` of the broker group `group`, and checks that it can be read back.
 pub(crate) async fn run(
     admin: &AdminClient,
     master: &str,
@@ -22,17 +24,18 @@ pub(crate) async fn run(
     let refused = |why: &str| Err(AdminRequestError::Refused(why.to_owned()));
     let body = format!("send check of a rolling restart {}", unique_id(0));
     let queue = MessageQueue::new(TOPIC, group, 0);
-    let sent = send_to(admin, PRODUCER_GROUP, &queue, master, &[], body.as_bytes()).await?;
-    if !sent.is_acknowledged() {
-        return refused(sent.status);
+    let send_result = send_to(admin, PRODUCER_GROUP, &queue, master, &[], body.as_bytes()).await?;
+    if !send_result.is_acknowledged() {
+        return refused(send_result.status);
     }
+
     for _ in 0..READ_ATTEMPTS {
-        let (read, _) = admin
-            .pull(master, TOPIC, 0, sent.header.queue_offset, 1)
+        let (messages, _) = admin
+            .pull(master, TOPIC, 0, send_result.header.queue_offset, 1)
             .await?;
-        match read.first() {
+        match messages.first() {
             Some(message) if message.body == body.as_bytes() => return Ok(()),
-            Some(_) => return refused("another message is read in its place"),
+            Some(_) => return refused("a different message was read at its offset"),
             None => tokio::time::sleep(READ_PAUSE).await,
         }
     }

@@ -30,65 +30,97 @@ use super::snapshot::{ClusterSnapshot, OwnedKubeObjects};
 use crate::controller::context::{FIELD_MANAGER, KubeObjectKey, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
-/// Applies all objects but the console's. Returns the names of the StatefulSets that changed, and
-/// the refusals of objects that no server needs. StatefulSets come last, because their pods need
-/// the service account, the configuration and the Services.
+/// Applies all objects except the console's Deployment and Ingress.
+///
+/// Returns the names of the StatefulSets that changed, and the rejections of objects that no server
+/// needs. StatefulSets come last, because their pods need the service account, the configuration
+/// and the Services.
 pub(super) async fn apply(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &DesiredKubeObjects,
-    seen: &ClusterSnapshot,
+    snapshot: &ClusterSnapshot,
 ) -> Result<(BTreeSet<String>, Vec<RejectedSpecChange>), Error> {
-    let entries = [names::console, names::grpc_bootstrap].map(|name| name(&cluster.name_any()));
-    let is_for_people = |service: &Service| {
-        entries.contains(&service.name_any()) || listener_of(&service.metadata).is_some()
-    };
-    let (mut optional, needed): (Vec<_>, Vec<_>) =
-        objects.services.iter().cloned().partition(is_for_people);
-    let wanted = &objects.network_policies;
-    let live = &seen.network_policies;
-    let policies = if seen.stateful_sets.is_empty() {
-        // The first pods must not start open to everybody.
-        apply_all(context, cluster, wanted, live).await?;
+    let desired_policies = &objects.network_policies;
+    let live_policies = &snapshot.network_policies;
+    let policy_refusals = if snapshot.stateful_sets.is_empty() {
+        // The policies are mandatory for a new cluster, whose first pods must not start
+        // unprotected.
+        apply_all(context, cluster, desired_policies, live_policies).await?;
         Vec::new()
     } else {
-        apply_optional(context, cluster, wanted, live).await?
+        apply_optional(context, cluster, desired_policies, live_policies).await?
     };
-    // A listener is opened, or gets another type, only when the cluster has the protection of the
-    // same spec. Every type includes ClusterIP, so a change to that only closes something.
-    let open = BTreeSet::from_iter(seen.services.values().filter_map(listener_of));
-    optional.retain(|own| {
-        listener_of(&own.metadata).is_none_or(|listener| {
-            open.contains(&listener)
-                || listener.1 == "ClusterIP" && open.iter().any(|(name, _)| *name == listener.0)
-                || policies.is_empty() && !lacks_security(cluster, &seen.observed, listener.0)
-        })
-    });
-    let (.., services, budgets) = futures::try_join!(
+
+    // The servers do not need the Services of the console, the gRPC bootstrap and the listeners.
+    let optional_names =
+        [names::console, names::grpc_bootstrap].map(|name| name(&cluster.name_any()));
+    let is_optional = |service: &Service| {
+        optional_names.contains(&service.name_any()) || listener_of(&service.metadata).is_some()
+    };
+    let (mut optional_services, required_services): (Vec<_>, Vec<_>) =
+        objects.services.iter().cloned().partition(is_optional);
+    let has_policies = policy_refusals.is_empty();
+    withhold_unprotected_listeners(&mut optional_services, cluster, snapshot, has_policies);
+
+    let (.., service_refusals, budget_refusals) = futures::try_join!(
         apply_all(
             context,
             cluster,
             &objects.service_accounts,
-            &seen.service_accounts,
+            &snapshot.service_accounts,
         ),
-        apply_all(context, cluster, &objects.config_maps, &seen.config_maps),
-        apply_all(context, cluster, &needed, &seen.services),
-        apply_optional(context, cluster, &optional, &seen.services),
+        apply_all(
+            context,
+            cluster,
+            &objects.config_maps,
+            &snapshot.config_maps
+        ),
+        apply_all(context, cluster, &required_services, &snapshot.services),
+        apply_optional(context, cluster, &optional_services, &snapshot.services),
         apply_optional(
             context,
             cluster,
             &objects.pod_disruption_budgets,
-            &seen.pod_disruption_budgets,
+            &snapshot.pod_disruption_budgets,
         ),
     )?;
-    let changed = apply_all(
+
+    let changed_sets = apply_all(
         context,
         cluster,
         &objects.stateful_sets,
-        &seen.stateful_sets,
+        &snapshot.stateful_sets,
     )
     .await?;
-    Ok((changed, [services, budgets, policies].concat()))
+    let refusals = [service_refusals, budget_refusals, policy_refusals].concat();
+    Ok((changed_sets, refusals))
+}
+
+/// Removes the Services that would open a listener, or change its type, before the cluster has the
+/// protection that the same spec demands. `has_policies` says whether all NetworkPolicies were
+/// applied.
+fn withhold_unprotected_listeners(
+    services: &mut Vec<Service>,
+    cluster: &RocketCluster,
+    snapshot: &ClusterSnapshot,
+    has_policies: bool,
+) {
+    let open_listeners = BTreeSet::from_iter(snapshot.services.values().filter_map(listener_of));
+    services.retain(|service| {
+        let Some((name, service_type)) = listener_of(&service.metadata) else {
+            return true;
+        };
+
+        let is_unchanged = open_listeners.contains(&(name, service_type));
+        // Every type includes ClusterIP, so a change to that type only restricts access.
+        let only_restricts = service_type == "ClusterIP"
+            && open_listeners
+                .iter()
+                .any(|(open_name, _)| *open_name == name);
+        let is_protected = has_policies && !lacks_security(cluster, &snapshot.observed, name);
+        is_unchanged || only_restricts || is_protected
+    });
 }
 
 /// The name and the type of the listener to which a Service belongs.
@@ -99,66 +131,76 @@ fn listener_of(service: &ObjectMeta) -> Option<(&String, &String)> {
         .zip(labels.get(LABEL_LISTENER_TYPE))
 }
 
-/// Whether a server does not have the TLS, or does not ask for the users, that the spec demands of
-/// the clients of this listener.
+/// Whether any server does not yet enforce the TLS or the authentication that the spec demands of
+/// the clients of `listener`.
 fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener: &str) -> bool {
-    let Some(wanted) = &cluster.spec.security else {
+    let Some(security) = &cluster.spec.security else {
         return false;
     };
+    if observed.unusable_tls_secret.is_some() {
+        return true;
+    }
+
     let enforcing = SecurityEnforcementMode::Enforcing;
-    let needs_users = wanted
+    let needs_users = security
         .authentication
         .as_ref()
         .is_some_and(|users| users.mode == enforcing);
-    let mut listeners = cluster.spec.listeners.iter();
-    let own_tls = listeners
-        .find(|own| own.name == listener)
-        .and_then(|own| own.tls);
-    let is_enforcing = own_tls
+    let listener_tls = cluster
+        .spec
+        .listeners
+        .iter()
+        .find(|spec| spec.name == listener)
+        .and_then(|spec| spec.tls);
+    let tls_mode = listener_tls
         .map(|tls| tls.mode)
-        .or(wanted.tls.as_ref().map(|tls| tls.mode))
-        == Some(enforcing);
-    let mut pods = observed.pods.iter().filter(|pod| !pod.ignored);
-    observed.unusable_tls_secret.is_some()
-        || pods.any(|pod| {
-            let lacks_tls = wanted.tls.as_ref().is_some_and(|tls| {
-                let admits_anybody =
-                    tls.require_client_certificates && !pod.requires_client_certificates;
-                pod.tls.as_ref().is_none_or(|own| {
-                    tls.mode == enforcing && (own.mode != enforcing || admits_anybody)
-                })
-            });
-            let admits_plain = pod.listener(listener).is_some_and(|own| {
-                let inherited = pod.tls.as_ref().is_some_and(|tls| tls.mode == enforcing);
-                !own.requires_tls.unwrap_or(inherited)
-            });
-            let is_broker = names::group_of(&pod.name).is_some();
-            lacks_tls
-                || is_enforcing && admits_plain
-                || needs_users && is_broker && !pod.enforces_users
-        })
+        .or(security.tls.as_ref().map(|tls| tls.mode));
+    let needs_tls = tls_mode == Some(enforcing);
+
+    observed.pods.iter().filter(|pod| !pod.ignored).any(|pod| {
+        let lacks_tls = security.tls.as_ref().is_some_and(|tls| {
+            let admits_anybody =
+                tls.require_client_certificates && !pod.requires_client_certificates;
+            pod.tls.as_ref().is_none_or(|pod_tls| {
+                tls.mode == enforcing && (pod_tls.mode != enforcing || admits_anybody)
+            })
+        });
+
+        let admits_plaintext = pod.listener(listener).is_some_and(|pod_listener| {
+            let pod_enforces_tls = pod.tls.as_ref().is_some_and(|tls| tls.mode == enforcing);
+            !pod_listener.requires_tls.unwrap_or(pod_enforces_tls)
+        });
+
+        let is_broker = names::group_of(&pod.name).is_some();
+        let lacks_users = needs_users && is_broker && !pod.enforces_users;
+
+        lacks_tls || (needs_tls && admits_plaintext) || lacks_users
+    })
 }
 
-/// Applies objects without which the servers run, too. One that is refused holds nothing else back.
+/// Applies objects that the servers can run without. A rejected object blocks nothing else; the
+/// rejections are returned.
 async fn apply_optional<K: ManagedResource>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &[K],
-    children: &OwnedKubeObjects,
+    live_objects: &OwnedKubeObjects,
 ) -> Result<Vec<RejectedSpecChange>, Error> {
-    let applied: Vec<_> = objects
+    let requests: Vec<_> = objects
         .iter()
-        .map(|object| apply_one(context, cluster, object, children))
+        .map(|object| apply_one(context, cluster, object, live_objects))
         .collect();
-    let results: Vec<_> = stream::iter(applied)
+    let results: Vec<_> = stream::iter(requests)
         .buffered(APPLY_CONCURRENCY)
         .collect()
         .await;
+
     let mut refusals = Vec::new();
     for error in results.into_iter().filter_map(Result::err) {
         if !error.is_permanent() {
             return Err(error);
         }
+
         let mut message = error.to_string();
         if message.contains("nodePort") {
             message
@@ -178,14 +220,20 @@ pub(super) async fn console(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &DesiredKubeObjects,
-    seen: &ClusterSnapshot,
+    snapshot: &ClusterSnapshot,
 ) -> Result<Option<String>, Error> {
-    let changed = apply_all(context, cluster, &objects.deployments, &seen.deployments).await?;
-    apply_all(context, cluster, &objects.ingresses, &seen.ingresses).await?;
+    let changed = apply_all(
+        context,
+        cluster,
+        &objects.deployments,
+        &snapshot.deployments,
+    )
+    .await?;
+    apply_all(context, cluster, &objects.ingresses, &snapshot.ingresses).await?;
     Ok(changed.into_iter().next())
 }
 
-/// Objects of one kind that are applied at the same time.
+/// Maximum number of objects of one kind that are applied concurrently.
 const APPLY_CONCURRENCY: usize = 8;
 
 /// Applies all objects of one kind, and returns the names of those that have changed.
@@ -193,25 +241,29 @@ async fn apply_all<K>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &[K],
-    children: &OwnedKubeObjects,
+    live_objects: &OwnedKubeObjects,
 ) -> Result<BTreeSet<String>, Error>
 where
     K: ManagedResource,
 {
-    let each = objects.iter();
-    let applied: Vec<_> = each
-        .map(|object| apply_one(context, cluster, object, children))
+    let requests: Vec<_> = objects
+        .iter()
+        .map(|object| apply_one(context, cluster, object, live_objects))
         .collect();
-    let changed = stream::iter(applied).buffer_unordered(APPLY_CONCURRENCY);
-    changed.try_filter_map(future::ok).try_collect().await
+    stream::iter(requests)
+        .buffer_unordered(APPLY_CONCURRENCY)
+        .try_filter_map(future::ok)
+        .try_collect()
+        .await
 }
 
-/// Applies an object, unless it is as it was applied last. Returns its name if it has changed.
+/// Applies an object, unless neither it nor the live object has changed since the last apply.
+/// Returns its name if the live object has changed as a result.
 async fn apply_one<K>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     object: &K,
-    children: &OwnedKubeObjects,
+    live_objects: &OwnedKubeObjects,
 ) -> Result<Option<String>, Error>
 where
     K: ManagedResource,
@@ -220,8 +272,9 @@ where
     let name = object.name_any();
     let text = object.text();
     let key = key::<K>(cluster, &name);
-    let live = children.get(&name);
+    let live = live_objects.get(&name);
     let live_version = live.and_then(version);
+
     if context
         .applied
         .is_current(&key, &text, live_version.as_deref())
@@ -231,10 +284,12 @@ where
     if live.is_none() {
         refuse_foreign(&api, cluster, &name).await?;
     }
+
     let params = PatchParams::apply(FIELD_MANAGER).force();
     let mut applied = match api.patch(&name, &params, &Patch::Apply(object)).await {
-        // Server-side apply merges lists by key. If a user changed the number of a port, both ports
-        // would have the same name, which is invalid. A merge patch replaces the whole list.
+        // Server-side apply merges lists by key. If a user has changed the number of a port, the
+        // merged list has two ports with the same name, which is invalid. A merge patch replaces
+        // the whole list instead.
         Err(error) if is_invalid(&error) && live.is_some() => {
             tracing::info!(namespace = cluster.namespace(), kind = K::NAME, name, %error, "replacing manual changes");
             let spec = serde_json::to_value(object).unwrap_or_default()["spec"].take();
@@ -248,16 +303,18 @@ where
         other => other,
     }
     .during(|| format!("apply {} {name}", K::NAME))?;
-    // Valid entries that somebody added to our lists are removed, too.
+
+    // Also remove the valid entries that somebody else has added to our lists.
     if let Some(patch) = object.foreign_fields_patch(&applied) {
         applied = api
             .patch(&name, &PatchParams::default(), &Patch::Merge(&patch))
             .await
-            .during(|| format!("put back {} {name}", K::NAME))?;
+            .during(|| format!("revert manual changes to {} {name}", K::NAME))?;
     }
-    let now = version(applied.meta());
-    let is_new = now != live_version;
-    if is_new {
+
+    let new_version = version(applied.meta());
+    let has_changed = new_version != live_version;
+    if has_changed {
         tracing::info!(
             namespace = cluster.namespace(),
             kind = K::NAME,
@@ -265,16 +322,20 @@ where
             "applied an object"
         );
     }
-    context.applied.insert(key, &text, now);
-    Ok(is_new.then_some(name))
+    context.applied.insert(key, &text, new_version);
+    Ok(has_changed.then_some(name))
 }
 
-/// Changes with every change of an object except its status. Kinds without a `generation` have no
-/// status, or one that seldom changes.
+/// Returns a version string that changes with every change of an object, except of its status.
+///
+/// Kinds without a `generation` use their resource version. They have no status, or one that seldom
+/// changes.
 fn version(meta: &ObjectMeta) -> Option<String> {
     let Some(generation) = meta.generation else {
         return meta.resource_version.clone();
     };
+
+    // The generation does not cover the metadata.
     let mut hasher = DefaultHasher::new();
     (&meta.labels, &meta.annotations).hash(&mut hasher);
     let owners: Vec<&str> = meta
@@ -284,28 +345,32 @@ fn version(meta: &ObjectMeta) -> Option<String> {
         .map(|owner| owner.uid.as_str())
         .collect();
     owners.hash(&mut hasher);
-    let rest = hasher.finish();
-    Some(format!("{}/{generation}/{rest:x}", meta.uid.as_deref()?))
+    let metadata_hash = hasher.finish();
+    Some(format!(
+        "{}/{generation}/{metadata_hash:x}",
+        meta.uid.as_deref()?
+    ))
 }
 
-/// Refuses to change an object of this name that belongs to another owner. A forced apply would
-/// take it over.
+/// Fails if an object with this name exists and does not belong to `cluster`, because a forced
+/// apply would take it over.
 async fn refuse_foreign<K: ManagedResource>(
     api: &Api<K>,
     cluster: &RocketCluster,
     name: &str,
 ) -> Result<(), Error> {
-    let there = api
+    let existing = api
         .get_metadata_opt(name)
         .await
         .during(|| format!("read {} {name}", K::NAME))?;
-    let ours = |meta: &kube::core::PartialObjectMeta<K>| {
+
+    let is_ours = |meta: &kube::core::PartialObjectMeta<K>| {
         meta.owner_references()
             .iter()
             .any(|owner| Some(&owner.uid) == cluster.metadata.uid.as_ref())
     };
-    match there {
-        Some(meta) if !ours(&meta) => Err(Error::Foreign {
+    match existing {
+        Some(meta) if !is_ours(&meta) => Err(Error::Foreign {
             kind: K::NAME.to_owned(),
             name: name.to_owned(),
         }),
@@ -313,8 +378,9 @@ async fn refuse_foreign<K: ManagedResource>(
     }
 }
 
-/// Evicts or deletes a pod, if it is still the one that the plan was based on. Its StatefulSet
-/// creates it again. Returns the reason when Kubernetes refuses the eviction for now.
+/// Evicts or deletes a pod, so that its StatefulSet recreates it. Does nothing if the pod is no
+/// longer the one that the plan was based on. Returns the reason if Kubernetes refuses the eviction
+/// for now.
 pub(super) async fn restart(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -322,10 +388,11 @@ pub(super) async fn restart(
 ) -> Result<Option<String>, Error> {
     match remove_pod(context, cluster, restart, PodRemovalMode::Real).await? {
         PodRemovalOutcome::Done => {}
-        // The next reconcile looks at it again.
+        // The next reconcile decides about the new pod.
         PodRemovalOutcome::Replaced => return Ok(None),
         PodRemovalOutcome::Refused(reason) => return Ok(Some(reason)),
     }
+
     tracing::info!(
         namespace = cluster.namespace(),
         pod = restart.pod,
@@ -348,7 +415,7 @@ pub(super) async fn restart(
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PodRemovalMode {
-    /// Kubernetes only says what it would do.
+    /// A dry run: Kubernetes only reports what it would do.
     Dry,
     Real,
 }
@@ -357,43 +424,45 @@ pub(super) enum PodRemovalOutcome {
     Done,
     /// The pod was deleted or replaced meanwhile.
     Replaced,
-    /// Kubernetes does not evict it now, with the reason.
+    /// Kubernetes refuses to evict the pod for now, for this reason.
     Refused(String),
 }
 
-/// Evicts or deletes exactly this pod.
+/// Evicts or deletes a pod, on condition that it still has the UID in `restart`.
 pub(super) async fn remove_pod(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     restart: &PodRestart,
-    attempt: PodRemovalMode,
+    mode: PodRemovalMode,
 ) -> Result<PodRemovalOutcome, Error> {
     let api: Api<Pod> = api::<Pod>(context, cluster);
-    let only_this = DeleteParams {
-        dry_run: attempt == PodRemovalMode::Dry,
+    let delete_params = DeleteParams {
+        dry_run: mode == PodRemovalMode::Dry,
         preconditions: Some(Preconditions {
             uid: Some(restart.uid.clone()),
             resource_version: None,
         }),
         ..DeleteParams::default()
     };
-    let removed = if restart.evict {
+
+    let result = if restart.evict {
         // Not `Api::evict`: kube 5.0 sends the options under a name that Kubernetes does not know,
         // so the precondition would be ignored.
         let eviction = json!({
             "apiVersion": "policy/v1",
             "kind": "Eviction",
             "metadata": {"name": restart.pod},
-            "deleteOptions": only_this,
+            "deleteOptions": delete_params,
         });
         let params = PostParams::default();
         api.create_subresource::<_, Status>("eviction", &restart.pod, &params, &eviction)
             .await
             .map(drop)
     } else {
-        api.delete(&restart.pod, &only_this).await.map(drop)
+        api.delete(&restart.pod, &delete_params).await.map(drop)
     };
-    match removed {
+
+    match result {
         Ok(()) => Ok(PodRemovalOutcome::Done),
         Err(error) if is_not_found(&error) || is_conflict(&error) => {
             Ok(PodRemovalOutcome::Replaced)
@@ -416,93 +485,119 @@ fn eviction_refused(error: &kube::Error) -> Option<String> {
     };
     match status.code {
         429 => Some(format!(
-            "Kubernetes does not evict it now ({})",
+            "Kubernetes refuses to evict it for now ({})",
             status.message
         )),
         500 if status.message.contains("PodDisruptionBudget") => Some(format!(
-            "Kubernetes evicts no pod that two PodDisruptionBudgets select ({}); remove the one that is not the operator's",
+            "Kubernetes cannot evict a pod that two PodDisruptionBudgets select ({}); remove the one that the operator did not create",
             status.message
         )),
         _ => None,
     }
 }
 
-/// Deletes objects of this cluster that are not in the plan. Volume claims are left out: only their
+/// Deletes the cluster's objects that are not in the plan. Volume claims are exempt: only their
 /// retention policy deletes volumes.
 pub(super) async fn prune(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &DesiredKubeObjects,
-    seen: &ClusterSnapshot,
+    snapshot: &ClusterSnapshot,
 ) -> Result<(), Error> {
     prune_kind(
         context,
         cluster,
         &objects.stateful_sets,
-        &seen.stateful_sets,
+        &snapshot.stateful_sets,
     )
     .await?;
+
     prune_kind(
         context,
         cluster,
         &objects.pod_disruption_budgets,
-        &seen.pod_disruption_budgets,
+        &snapshot.pod_disruption_budgets,
     )
     .await?;
     prune_kind(
         context,
         cluster,
         &objects.network_policies,
-        &seen.network_policies,
+        &snapshot.network_policies,
     )
     .await?;
-    prune_kind(context, cluster, &objects.ingresses, &seen.ingresses).await?;
-    prune_kind(context, cluster, &objects.deployments, &seen.deployments).await?;
-    prune_kind(context, cluster, &objects.services, &seen.services).await?;
-    prune_kind(context, cluster, &objects.config_maps, &seen.config_maps).await?;
+
+    prune_kind(context, cluster, &objects.ingresses, &snapshot.ingresses).await?;
+    prune_kind(
+        context,
+        cluster,
+        &objects.deployments,
+        &snapshot.deployments,
+    )
+    .await?;
+    prune_kind(context, cluster, &objects.services, &snapshot.services).await?;
+
+    prune_kind(
+        context,
+        cluster,
+        &objects.config_maps,
+        &snapshot.config_maps,
+    )
+    .await?;
     prune_kind(
         context,
         cluster,
         &objects.service_accounts,
-        &seen.service_accounts,
+        &snapshot.service_accounts,
     )
     .await
 }
 
+/// Deletes the live objects of one kind that are not among `desired`.
 async fn prune_kind<K: ManagedResource>(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    wanted: &[K],
-    children: &OwnedKubeObjects,
+    desired: &[K],
+    live_objects: &OwnedKubeObjects,
 ) -> Result<(), Error> {
-    let wanted: BTreeSet<String> = wanted.iter().map(ResourceExt::name_any).collect();
-    for (name, meta) in children {
+    let desired_names: BTreeSet<String> = desired.iter().map(ResourceExt::name_any).collect();
+    for (name, meta) in live_objects {
         // An object without an owner may be somebody's copy of ours.
         let owners = meta.owner_references.as_deref().unwrap_or_default();
-        if wanted.contains(name) || meta.deletion_timestamp.is_some() || owners.is_empty() {
+        if desired_names.contains(name) || meta.deletion_timestamp.is_some() || owners.is_empty() {
             continue;
         }
-        let only_this = DeleteParams {
+
+        let delete_params = DeleteParams {
             preconditions: Some(Preconditions {
                 uid: meta.uid.clone(),
                 resource_version: None,
             }),
             ..DeleteParams::background()
         };
-        match api::<K>(context, cluster).delete(name, &only_this).await {
+        match api::<K>(context, cluster)
+            .delete(name, &delete_params)
+            .await
+        {
             Ok(_) => {
                 tracing::info!(
                     namespace = cluster.namespace(),
                     kind = K::NAME,
                     name,
-                    "deleted: it is no longer wanted"
+                    "deleted: it is no longer needed"
                 );
                 context.metrics.record_prune();
                 context.applied.invalidate(&key::<K>(cluster, name));
-                let note = format!("deleted {} {name}: it is no longer wanted", K::NAME);
-                let about = reference(cluster);
+                let note = format!("deleted {} {name}: it is no longer needed", K::NAME);
+                let cluster_ref = reference(cluster);
                 context
-                    .record_event(&about, EventType::Normal, "Removed", "Reconcile", &note)
+                    .record_event(
+                        &cluster_ref,
+                        EventType::Normal,
+                        "Removed",
+                        "Reconcile",
+                        &note,
+                    )
                     .await;
             }
             Err(error) if is_not_found(&error) || is_conflict(&error) => {}
@@ -522,14 +617,14 @@ trait ManagedResource:
 {
     const NAME: &'static str;
 
-    /// Everything that an apply can change, as text.
+    /// Serializes everything that an apply can change, so that changes can be detected.
     fn text(&self) -> String {
         // Types of k8s-openapi always serialize.
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Server-side apply keeps entries that somebody else added to a list or map, even if they are
-    /// harmful. This is a merge patch that removes them, if there are any.
+    /// Returns a merge patch that removes the entries that somebody else has added to a list or
+    /// map, if there are any. Server-side apply keeps such entries, even if they are harmful.
     fn foreign_fields_patch(&self, _live: &Self) -> Option<Value> {
         None
     }
@@ -545,26 +640,29 @@ impl ManagedResource for Service {
     const NAME: &'static str = "Service";
 
     fn foreign_fields_patch(&self, live: &Self) -> Option<Value> {
-        let ours = self.spec.as_ref()?;
+        let desired = self.spec.as_ref()?;
         let live = live.spec.as_ref()?;
-        let keys = |spec: &ServiceSpec| -> BTreeSet<(i32, Option<String>)> {
+
+        let port_keys = |spec: &ServiceSpec| -> BTreeSet<(i32, Option<String>)> {
             spec.ports
                 .iter()
                 .flatten()
                 .map(|p| (p.port, p.protocol.clone()))
                 .collect()
         };
-        let wanted = ours.selector.clone().unwrap_or_default();
+
+        let desired_selector = desired.selector.clone().unwrap_or_default();
         let stray_labels: serde_json::Map<String, Value> = live
             .selector
             .iter()
             .flatten()
-            .filter(|(label, _)| !wanted.contains_key(*label))
+            .filter(|(label, _)| !desired_selector.contains_key(*label))
             .map(|(label, _)| (label.clone(), Value::Null))
             .collect();
-        let stray_port = !keys(live).is_subset(&keys(ours));
-        (stray_port || !stray_labels.is_empty())
-            .then(|| json!({"spec": {"ports": ours.ports, "selector": stray_labels}}))
+        let has_stray_port = !port_keys(live).is_subset(&port_keys(desired));
+
+        (has_stray_port || !stray_labels.is_empty())
+            .then(|| json!({"spec": {"ports": desired.ports, "selector": stray_labels}}))
     }
 }
 impl ManagedResource for PodDisruptionBudget {
@@ -603,35 +701,39 @@ impl ManagedResource for Deployment {
     }
 }
 
-/// Without this, fields that somebody else added to a pod template would be rolled out with ours.
+/// Returns a merge patch that removes the fields that somebody else has added to a pod template, if
+/// there are any. Otherwise these fields would be rolled out together with ours.
 fn template_foreign_fields_patch(
-    wanted: &PodTemplateSpec,
+    desired: &PodTemplateSpec,
     live: &PodTemplateSpec,
     meta: &ObjectMeta,
 ) -> Option<Value> {
-    let owned = |others: bool| {
+    // Yields the template's field trees of either the operator or all other field managers.
+    let field_trees = |of_operator: bool| {
         meta.managed_fields
             .iter()
             .flatten()
-            .filter(move |entry| (entry.manager.as_deref() != Some(FIELD_MANAGER)) == others)
+            .filter(move |entry| (entry.manager.as_deref() == Some(FIELD_MANAGER)) == of_operator)
             .filter_map(|entry| {
                 let fields = entry.fields_v1.as_ref()?;
-                fields.0.get("f:spec")?.get("f:template").cloned()
+                fields.0.get("f:spec")?.get("f:template")
             })
     };
-    let ours: Vec<Value> = owned(false).collect();
-    if !owned(true).any(|theirs| has_foreign_fields(&theirs, &ours.iter().collect::<Vec<_>>())) {
+    let our_trees: Vec<&Value> = field_trees(true).collect();
+    if !field_trees(false).any(|tree| has_foreign_fields(tree, &our_trees)) {
         return None;
     }
-    let mut wanted = serde_json::to_value(wanted).ok()?;
-    let template = serde_json::to_value(live).ok()?;
-    let asked = &template["metadata"]["annotations"][RESTARTED_AT];
-    if !asked.is_null() {
-        wanted["metadata"]["annotations"][RESTARTED_AT] = asked.clone();
+
+    let mut desired_json = serde_json::to_value(desired).ok()?;
+    let live_json = serde_json::to_value(live).ok()?;
+    let restarted_at = &live_json["metadata"]["annotations"][RESTARTED_AT];
+    if !restarted_at.is_null() {
+        desired_json["metadata"]["annotations"][RESTARTED_AT] = restarted_at.clone();
     }
+
     Some(json!({
         "metadata": {"resourceVersion": meta.resource_version},
-        "spec": {"template": merge_patch(&template, &wanted)},
+        "spec": {"template": merge_patch(&live_json, &desired_json)},
     }))
 }
 
@@ -648,34 +750,36 @@ fn has_foreign_fields(theirs: &Value, ours: &[&Value]) -> bool {
         if name.strip_prefix("f:") == Some(RESTARTED_AT) {
             return false;
         }
-        let ours: Vec<&Value> = ours.iter().filter_map(|tree| tree.get(name)).collect();
+
+        let our_subtrees: Vec<&Value> = ours.iter().filter_map(|tree| tree.get(name)).collect();
         let is_leaf = inner.as_object().is_none_or(serde_json::Map::is_empty);
         if is_leaf {
             // "." stands for the list item or map itself, which is there as long as one of its
             // fields is.
-            name != "." && ours.is_empty()
+            name != "." && our_subtrees.is_empty()
         } else {
-            has_foreign_fields(inner, &ours)
+            has_foreign_fields(inner, &our_subtrees)
         }
     })
 }
 
-/// The JSON merge patch (RFC 7396) that makes `wanted` of `live`.
-fn merge_patch(live: &Value, wanted: &Value) -> Value {
-    let (Some(live), Some(wanted)) = (live.as_object(), wanted.as_object()) else {
-        return wanted.clone();
+/// Returns the JSON merge patch (RFC 7396) that turns `live` into `desired`.
+fn merge_patch(live: &Value, desired: &Value) -> Value {
+    let (Some(live), Some(desired)) = (live.as_object(), desired.as_object()) else {
+        return desired.clone();
     };
-    let gone = live
+
+    let removals = live
         .keys()
-        .filter(|field| !wanted.contains_key(*field))
+        .filter(|field| !desired.contains_key(*field))
         .map(|field| (field.clone(), Value::Null));
-    let there = wanted.iter().map(|(field, value)| {
+    let updates = desired.iter().map(|(field, value)| {
         let value = live
             .get(field)
             .map_or_else(|| value.clone(), |old| merge_patch(old, value));
         (field.clone(), value)
     });
-    gone.chain(there).collect()
+    removals.chain(updates).collect()
 }
 
 fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(

@@ -28,11 +28,11 @@ pub const FIELD_MANAGER: &str = "rocketcluster-operator";
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest pause after repeated failures.
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
-/// Clusters that wait for their turn list all clusters at most once in this time.
+/// How long clusters that wait for their turn to be updated reuse the list of all clusters.
 const FLEET_CACHE_TTL: Duration = Duration::from_secs(5);
-/// Clusters that use the API server at the same time, unless the installation sets another number.
+/// Default for the maximum number of clusters that use the API server at the same time.
 const CONCURRENCY: usize = 8;
-/// Longest note of an event.
+/// Maximum length of an event's note.
 const MAX_NOTE_CHARS: usize = 1_000;
 
 /// State that all reconciles share. Decisions do not depend on it, so it may be lost at any time.
@@ -41,12 +41,12 @@ pub struct ReconcileContext {
     pub defaults: OperatorDefaults,
     pub admin: Arc<dyn ClusterAdmin>,
     pub metrics: Arc<OperatorMetrics>,
-    /// Namespaces of the RocketClusters; empty: all.
+    /// The namespaces whose RocketClusters are reconciled. An empty list means all of them.
     pub(crate) namespaces: Vec<String>,
-    /// All clusters, as they were seen last when one of them waited for its turn to be updated. The
+    /// The upgrade queue: all clusters as they were last listed, and the time of that list. The
     /// lock is held while a cluster takes its turn.
     pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[UpgradeQueueEntry]>)>>,
-    /// Clusters that wait use this list again for so long.
+    /// How long waiting clusters reuse [`Self::fleet`].
     pub(crate) fleet_age: Duration,
     pub(crate) applied: ServerSideApplyCache,
     /// The objects of each cluster.
@@ -58,8 +58,8 @@ pub struct ReconcileContext {
     pub(crate) passwords: UserSecretCache,
     pub(crate) elections: ElectionWatcher,
     pub(crate) zones: NodeZoneCache,
-    /// Limits how many clusters use the API server at the same time. A cluster that only waits for
-    /// its servers has no slot, so it delays no other.
+    /// Limits how many clusters use the API server at the same time. A cluster that is only waiting
+    /// for its servers holds no permit, so it does not delay the others.
     slots: Semaphore,
     reporter: Reporter,
     /// Number of consecutive failures, by namespace and name.
@@ -70,7 +70,7 @@ impl ReconcileContext {
     pub fn new(
         client: Client,
         defaults: OperatorDefaults,
-        inspect: Arc<dyn ClusterAdmin>,
+        admin: Arc<dyn ClusterAdmin>,
         metrics: Arc<OperatorMetrics>,
         instance: Option<String>,
         namespaces: Vec<String>,
@@ -82,7 +82,7 @@ impl ReconcileContext {
         Self {
             client,
             defaults,
-            admin: inspect,
+            admin,
             metrics,
             namespaces,
             fleet: tokio::sync::Mutex::default(),
@@ -112,11 +112,11 @@ impl ReconcileContext {
 
     /// Waits until the API server may be used for one more cluster.
     pub(crate) async fn acquire_permit(&self) -> Option<SemaphorePermit<'_>> {
-        // It is never closed.
+        // This cannot fail, because the semaphore is never closed.
         self.slots.acquire().await.ok()
     }
 
-    /// Sends an event to the user. A failure is only logged.
+    /// Publishes a Kubernetes event about an object. A failure is only logged.
     pub(crate) async fn record_event(
         &self,
         about: &ObjectReference,
@@ -132,6 +132,7 @@ impl ReconcileContext {
             action: action.to_owned(),
             secondary: None,
         };
+
         // Each event needs a new recorder. A shared one would combine events with the same reason
         // and drop the notes of all but the first. Callers report only changes, so no event
         // repeats.
@@ -141,7 +142,7 @@ impl ReconcileContext {
         }
     }
 
-    /// The pause after one more failure of this object.
+    /// Counts one more failure of an object, and returns the pause before its next reconcile.
     pub(crate) fn next_backoff(&self, namespace: &str, name: &str) -> Duration {
         let Ok(mut failures) = self.failures.lock() else {
             return MAX_BACKOFF;
@@ -163,12 +164,12 @@ impl ReconcileContext {
     }
 }
 
-/// Remembers what was applied last, and the resulting version of the object. So a reconcile of an
+/// Remembers each object as it was last applied, and the resulting version, so that reconciling an
 /// unchanged cluster writes nothing.
 #[derive(Default)]
 pub(crate) struct ServerSideApplyCache(Mutex<HashMap<KubeObjectKey, LastAppliedKubeObject>>);
 
-/// Namespace, kind, name.
+/// The namespace, kind and name of an object.
 pub(crate) type KubeObjectKey = (String, &'static str, String);
 
 struct LastAppliedKubeObject {
@@ -183,17 +184,24 @@ fn hash(text: &str) -> u64 {
     hasher.finish()
 }
 
-/// Limit of remembered objects. When it is reached, all are forgotten and applied once more.
+/// Maximum number of cached objects. When it is reached, the cache is cleared, and all objects are
+/// applied once more.
 const MAX_CACHE_ENTRIES: usize = 100_000;
 
 impl ServerSideApplyCache {
     /// Whether exactly this text was applied last, and the object has not changed since.
-    pub(crate) fn is_current(&self, key: &KubeObjectKey, text: &str, live: Option<&str>) -> bool {
+    /// `live_version` is the version that the object has now.
+    pub(crate) fn is_current(
+        &self,
+        key: &KubeObjectKey,
+        text: &str,
+        live_version: Option<&str>,
+    ) -> bool {
         let Ok(entries) = self.0.lock() else {
             return false;
         };
         entries.get(key).is_some_and(|entry| {
-            entry.text == hash(text) && live == Some(entry.resource_version.as_str())
+            entry.text == hash(text) && live_version == Some(entry.resource_version.as_str())
         })
     }
 

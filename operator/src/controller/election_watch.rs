@@ -1,6 +1,6 @@
-//! Notices elections between two reconciles, and lends the former master's Service at once
-//! ([`operator_core::plan::lending`]). The changed Service causes the reconcile that decides
-//! whether it stays lent.
+//! Detects elections between two reconciles, and immediately points the former master's Service at
+//! the new master ([`operator_core::plan::lending`]). The change to the Service triggers a
+//! reconcile, which decides whether the Service stays lent.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -22,16 +22,18 @@ use tokio::task::JoinHandle;
 use super::RESYNC_INTERVAL;
 use super::snapshot::ClusterSnapshot;
 
-/// Interval in which each slave is asked. A client whose send has timed out connects again after
-/// 3 s, and an election after a silent failure takes more than 2 s.
+/// How often each slave is polled. A client whose send has timed out reconnects after 3 s, and an
+/// election after a silent failure takes more than 2 s.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A watch that no reconcile replaces ends after this time: its cluster was deleted or is invalid.
+/// A watch ends after this time unless a reconcile replaces it. That happens if its cluster was
+/// deleted or is invalid.
 const MAX_WATCH_TIME: Duration = RESYNC_INTERVAL.saturating_mul(2);
 
-/// By namespace and name of the cluster.
+/// The watch tasks, by the namespace and name of their cluster.
 type ElectionWatchTasks = HashMap<(String, String), JoinHandle<()>>;
 
-/// A task for each cluster with elected masters; `None` while this operator does not lead.
+/// Runs a watch task for each cluster with elected masters. It contains `None` while this operator
+/// is not the leader.
 #[derive(Default)]
 pub(crate) struct ElectionWatcher(Mutex<Option<ElectionWatchTasks>>);
 
@@ -49,31 +51,35 @@ impl ElectionWatcher {
     }
 
     /// Replaces the watch of a cluster.
-    pub(super) fn renew(&self, client: &Client, plan: &ReconcilePlan, seen: &ClusterSnapshot) {
+    pub(super) fn renew(&self, client: &Client, plan: &ReconcilePlan, snapshot: &ClusterSnapshot) {
         let Ok(mut tasks) = self.0.lock() else { return };
         let Some(tasks) = tasks.as_mut() else { return };
+
         let cluster = &plan.cluster;
         let key = (cluster.namespace.clone(), cluster.name.clone());
-        if let Some(old) = tasks.remove(&key) {
-            old.abort();
+        if let Some(old_task) = tasks.remove(&key) {
+            old_task.abort();
         }
-        let watches = election_watches(plan, &seen.observed);
+
+        let watches = election_watches(plan, &snapshot.observed);
         if watches.is_empty() || cluster.paused || plan.held {
             return;
         }
+
         tasks.retain(|_, task| !task.is_finished());
         let api = Api::namespaced(client.clone(), &cluster.namespace);
-        let servers = Arc::clone(&seen.servers);
+        let servers = Arc::clone(&snapshot.servers);
         let task = tokio::spawn(async move {
-            let each = watches.iter().map(|group| watch(&api, &*servers, group));
-            let _ = tokio::time::timeout(MAX_WATCH_TIME, join_all(each)).await;
+            let group_watches = watches.iter().map(|group| watch(&api, &*servers, group));
+            let _ = tokio::time::timeout(MAX_WATCH_TIME, join_all(group_watches)).await;
         });
         tasks.insert(key, task);
     }
 }
 
+/// Waits until one of the group's candidates is elected, and then points the Services at it.
 async fn watch(api: &Api<Service>, servers: &dyn ClusterAdmin, group: &ElectionWatch) {
-    // Each on its own, because one of them may be on the lost machine.
+    // Each candidate is polled independently, because one of them may be on the lost machine.
     let polls = group.candidates.iter().map(|candidate| {
         let address = host_port(&candidate.ip, BROKER_PORT);
         async move {
@@ -85,6 +91,7 @@ async fn watch(api: &Api<Service>, servers: &dyn ClusterAdmin, group: &ElectionW
         .boxed()
     });
     let (master, ..) = select_all(polls).await;
+
     let patch = Patch::Merge(json!({"spec": {"selector": {LABEL_POD_NAME: master}}}));
     for service in &group.services {
         match api.patch(service, &PatchParams::default(), &patch).await {

@@ -20,13 +20,17 @@ pub(super) fn is_image_check(pod: &Pod) -> bool {
         .is_some_and(|component| component == IMAGE_CHECK)
 }
 
-/// Only our containers count: one that a service mesh has added never ends.
+/// Returns the state of an image check. Only our containers are considered, because one that a
+/// service mesh has injected never terminates.
 pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
     let statuses = pod
         .status
         .iter()
         .flat_map(|status| status.container_statuses.iter().flatten());
-    let ends = Vec::from_iter(
+
+    // There is one entry for each of our containers, which is `None` until the container has
+    // terminated.
+    let terminations = Vec::from_iter(
         statuses
             .filter(|container| container.name.starts_with(IMAGE_CHECK))
             .map(|container| {
@@ -36,29 +40,36 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
                     .and_then(|state| state.terminated.as_ref())
             }),
     );
-    let outcome = if let Some(end) = ends.iter().flatten().find(|end| end.exit_code != 0) {
-        let message = end
+
+    let outcome = if let Some(termination) = terminations
+        .iter()
+        .flatten()
+        .find(|termination| termination.exit_code != 0)
+    {
+        let message = termination
             .message
             .as_deref()
-            .or(end.reason.as_deref())
+            .or(termination.reason.as_deref())
             .unwrap_or_default();
         Some(Err(format!(
             "exit code {}: {}",
-            end.exit_code,
+            termination.exit_code,
             message.trim()
         )))
-    } else if !ends.is_empty() && ends.iter().all(Option::is_some) {
+    } else if !terminations.is_empty() && terminations.iter().all(Option::is_some) {
         Some(Ok(()))
     } else {
         failure_reason(pod).map(Err)
     };
+
     ObservedImageCheck {
         uid: pod.uid().unwrap_or_default(),
         outcome,
     }
 }
 
-/// Makes the pods of the plan, and deletes all others. Returns why Kubernetes refuses one.
+/// Creates the image check pods of the plan, and deletes all others. Returns the reason if
+/// Kubernetes rejects one of them.
 pub(super) async fn reconcile(
     context: &ReconcileContext,
     plan: &ReconcilePlan,
@@ -70,10 +81,12 @@ pub(super) async fn reconcile(
             remove(&api, name, Some(check.uid.clone())).await?;
         }
     }
+
     for pod in &plan.image_checks {
         if observed.image_checks.contains_key(&pod.name_any()) {
             continue;
         }
+
         let created = match api.create(&PostParams::default(), pod).await {
             Err(error) if is_conflict(&error) => Ok(()),
             created => created.map(drop),

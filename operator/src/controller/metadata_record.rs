@@ -1,7 +1,10 @@
 //! What the operator records about the topics, consumer groups and users of a cluster.
 //!
-//! It is in one ConfigMap, which a pass writes only if something in it has changed. Unlike a
+//! The record is one ConfigMap, which a pass writes only if its content has changed. Unlike a
 //! status, it survives a restore of the Kubernetes objects.
+//!
+//! A *note* marks a name that is to be deleted from the brokers when its object is gone. A tenant's
+//! *claim* reserves a name for the tenant's namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,12 +25,13 @@ use crate::controller::api;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt};
 
-/// The key with the uid of the RocketCluster for which the notes were recorded.
+/// The ConfigMap key with the UID of the RocketCluster for which the notes were recorded.
 const CLUSTER_UID: &str = "clusterUid";
-/// The key with a line for each set of broker groups: `broker-0,broker-1 topic topic`.
+/// The ConfigMap key with the placements of ordered topics. It has one line for each set of broker
+/// groups: `broker-0,broker-1 topic topic`.
 pub(super) const PLACEMENTS: &str = "orderedTopics";
-/// For each kind, the key with a line for each note, and that with one for each claim:
-/// `name namespace queues`.
+/// The ConfigMap keys of each kind: first the key of its notes, then the key of its claims. A note
+/// is a line with a name, and a claim is a line `name namespace queues`.
 const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
     (MetadataResourceKind::Topic, "topics", "tenantTopics"),
     (
@@ -43,14 +47,14 @@ const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
 pub(super) struct RecordedNames {
     /// The names that are deleted when their objects are gone.
     pub(super) notes: BTreeSet<String>,
-    /// Only topics have them.
+    /// The broker groups of each ordered topic. This is empty for the other kinds.
     pub(super) placements: TopicPlacements,
     pub(super) claims: TenantClaims,
 }
 
 impl RecordedNames {
-    /// Removes and returns the names that are in `scope`, or all. A quota counts all claims, so
-    /// they all come along.
+    /// Removes and returns what is recorded about the names in `scope`, or about all names if it is
+    /// `None`. All claims are always taken, because a quota counts all of them.
     pub(super) fn take(&mut self, scope: Option<&BTreeSet<String>>) -> Self {
         let Some(scope) = scope else {
             return std::mem::take(self);
@@ -86,11 +90,13 @@ impl RecordedNames {
     }
 }
 
-/// See the description of this file.
+/// The content of the ConfigMap in which the operator records a cluster's topics, consumer groups
+/// and users.
 #[derive(Default)]
 pub(super) struct MetadataRecord {
+    /// The ConfigMap's data as it was last read or written.
     written: BTreeMap<String, String>,
-    /// See [`Self::follow_volumes`].
+    /// The volume claims that own the ConfigMap. See [`Self::follow_volumes`].
     volume_owners: Vec<OwnerReference>,
     topics: RecordedNames,
     groups: RecordedNames,
@@ -104,30 +110,39 @@ impl MetadataRecord {
     ) -> Result<Self, Error> {
         let name = names::metadata_record(&cluster.name_any());
         let api = api::<ConfigMap>(context, cluster.namespace().as_deref());
-        let found = api.get_opt(&name).await;
-        let found = found.during(|| format!("read ConfigMap {name}"))?;
-        let ours = |map: &ConfigMap| map.labels().get(LABEL_CLUSTER) == Some(&cluster.name_any());
-        if found.as_ref().is_some_and(|map| !ours(map)) {
+        let config_map = api
+            .get_opt(&name)
+            .await
+            .during(|| format!("read ConfigMap {name}"))?;
+        let is_ours =
+            |map: &ConfigMap| map.labels().get(LABEL_CLUSTER) == Some(&cluster.name_any());
+        if config_map.as_ref().is_some_and(|map| !is_ours(map)) {
             let kind = "ConfigMap".to_owned();
             return Err(Error::Foreign { kind, name });
         }
-        let owners = found.iter().flat_map(ResourceExt::owner_references);
+
+        let owners = config_map.iter().flat_map(ResourceExt::owner_references);
         let is_claim = |owner: &&OwnerReference| owner.kind == PersistentVolumeClaim::kind(&());
         let volume_owners = owners.filter(is_claim).cloned().collect();
-        let written = found.and_then(|map| map.data).unwrap_or_default();
+        let written = config_map.and_then(|map| map.data).unwrap_or_default();
         let lines = |key: &str| written.get(key).into_iter().flat_map(|text| text.lines());
-        // The notes of an earlier cluster do not count: after a restore, a missing object may not
-        // have arrived yet. The owner reference would not tell, because restore tools rewrite it.
+
+        // The notes of an earlier cluster are ignored: after a restore, a missing object may just
+        // not have been restored yet. The owner reference cannot identify the cluster, because
+        // restore tools rewrite it.
         let is_same_cluster = written.get(CLUSTER_UID) == cluster.metadata.uid.as_ref();
         let mut record = Self::default();
-        for (kind, notes, claims) in KEYS {
-            let names = record.of(kind);
+        for (kind, notes_key, claims_key) in KEYS {
+            let names = record.names_mut(kind);
             if is_same_cluster {
-                names.notes.extend(lines(notes).map(str::to_owned));
+                names.notes.extend(lines(notes_key).map(str::to_owned));
             }
-            names.claims.extend(lines(claims).filter_map(parse_claim));
+            names
+                .claims
+                .extend(lines(claims_key).filter_map(parse_claim));
         }
         record.topics.placements = parse_placements(written.get(PLACEMENTS));
+
         Ok(Self {
             written,
             volume_owners,
@@ -135,7 +150,7 @@ impl MetadataRecord {
         })
     }
 
-    pub(super) fn of(&mut self, kind: MetadataResourceKind) -> &mut RecordedNames {
+    pub(super) fn names_mut(&mut self, kind: MetadataResourceKind) -> &mut RecordedNames {
         match kind {
             MetadataResourceKind::Topic => &mut self.topics,
             MetadataResourceKind::ConsumerGroup => &mut self.groups,
@@ -143,50 +158,56 @@ impl MetadataRecord {
         }
     }
 
-    /// Empty lists are in it, too: server-side apply keeps keys that a restore tool owns.
+    /// Serializes the record. Empty lists are included, because server-side apply would keep an
+    /// omitted key that a restore tool owns.
     fn data(&mut self) -> BTreeMap<String, String> {
         let mut data = BTreeMap::new();
-        for (kind, notes, claims) in KEYS {
-            let names = self.of(kind);
-            data.insert(notes.to_owned(), join(&names.notes, "\n"));
+        for (kind, notes_key, claims_key) in KEYS {
+            let names = self.names_mut(kind);
+            data.insert(notes_key.to_owned(), join(&names.notes, "\n"));
             let lines = names
                 .claims
                 .iter()
                 .map(|(name, claim)| format!("{name} {} {}", claim.namespace, claim.queues));
-            data.insert(claims.to_owned(), join(lines, "\n"));
+            data.insert(claims_key.to_owned(), join(lines, "\n"));
         }
-        let mut by_groups: BTreeMap<_, Vec<&String>> = BTreeMap::new();
+
+        let mut topics_by_groups: BTreeMap<_, Vec<&String>> = BTreeMap::new();
         for (topic, groups) in &self.topics.placements {
-            by_groups.entry(groups).or_default().push(topic);
+            topics_by_groups.entry(groups).or_default().push(topic);
         }
-        let lines = by_groups
+        let lines = topics_by_groups
             .into_iter()
             .map(|(groups, topics)| format!("{} {}", join(groups, ","), join(topics, " ")));
         data.insert(PLACEMENTS.to_owned(), join(lines, "\n"));
         data
     }
 
-    /// Makes a claim of each broker group an owner, so that placements outlive the cluster for as
-    /// long as its messages do. Only a full pass looks for claims that were replaced.
+    /// Makes one volume claim of each broker group an owner of the record, so that the placements
+    /// outlive the cluster for as long as its messages do. Only a full pass looks for claims that
+    /// were replaced.
     pub(super) async fn follow_volumes(
         &mut self,
         context: &ReconcileContext,
         cluster: &RocketCluster,
         is_full_pass: bool,
     ) -> Result<(), Error> {
-        if self.topics.placements.is_empty() || !is_full_pass && !self.volume_owners.is_empty() {
+        let has_current_owners = !is_full_pass && !self.volume_owners.is_empty();
+        if self.topics.placements.is_empty() || has_current_owners {
             return Ok(());
         }
+
         let claims = first_claims(context, cluster).await?;
         let owners = Vec::from_iter(claims.values().filter_map(|claim| claim.owner_ref(&())));
         if owners.iter().any(|new| !self.volume_owners.contains(new)) {
+            // This forces the next write, which stores the new owners.
             self.written.clear();
         }
         self.volume_owners = owners;
         Ok(())
     }
 
-    /// Writes it if it has changed.
+    /// Writes the ConfigMap if the record has changed.
     pub(super) async fn write(
         &mut self,
         context: &ReconcileContext,
@@ -198,13 +219,14 @@ impl MetadataRecord {
         if data == self.written || is_unused {
             return Ok(());
         }
+
         let name = names::metadata_record(&cluster.name_any());
         let mut owners = Vec::from_iter(cluster.controller_owner_ref(&()));
         if !self.topics.placements.is_empty() {
             owners.extend(self.volume_owners.clone());
         }
-        // Without the label of managed objects, the other controller does not take it for one of
-        // its own.
+        // The managed-by label is omitted, so that the RocketCluster controller does not treat the
+        // ConfigMap as one of its own objects.
         let map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
@@ -215,10 +237,12 @@ impl MetadataRecord {
             },
             "data": data,
         });
+
         let params = PatchParams::apply(FIELD_MANAGER).force();
         let api = api::<ConfigMap>(context, cluster.namespace().as_deref());
-        let applied = api.patch(&name, &params, &Patch::Apply(&map)).await;
-        applied.during(|| format!("apply ConfigMap {name}"))?;
+        api.patch(&name, &params, &Patch::Apply(&map))
+            .await
+            .during(|| format!("apply ConfigMap {name}"))?;
         self.written = data;
         Ok(())
     }
@@ -230,13 +254,17 @@ pub(super) async fn first_claims(
     cluster: &RocketCluster,
 ) -> Result<BTreeMap<i32, PartialObjectMeta<PersistentVolumeClaim>>, Error> {
     let api = api::<PersistentVolumeClaim>(context, cluster.namespace().as_deref());
-    let of_cluster = format!("{LABEL_CLUSTER}={}", cluster.name_any());
+    let selector = format!("{LABEL_CLUSTER}={}", cluster.name_any());
     let claims = api
-        .list_metadata(&ListParams::default().labels(&of_cluster))
-        .await;
-    let claims = claims.during(|| "list persistentvolumeclaims".to_owned())?;
-    let last_first = claims.items.into_iter().rev();
-    Ok(last_first
+        .list_metadata(&ListParams::default().labels(&selector))
+        .await
+        .during(|| "list persistentvolumeclaims".to_owned())?;
+
+    // The list is reversed so that the first claim of each group overwrites the others.
+    Ok(claims
+        .items
+        .into_iter()
+        .rev()
         .filter_map(|claim| Some((names::group_of(&claim.name_any())?, claim)))
         .collect())
 }

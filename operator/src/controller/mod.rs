@@ -1,10 +1,10 @@
 //! The controller of RocketClusters. One reconcile: validate → observe → plan (which builds the
 //! objects) → apply → execute → restart → prune → status.
 //!
-//! Each change is based only on what was just read from the cluster, including what the last plan has
-//! recorded in its objects. So the process may stop after any step, and the next reconcile continues.
-//! Objects are applied before a pod restarts, and old objects are deleted last, so that their
-//! replacements exist before.
+//! Each change is based only on what was just read from the cluster, including what the last plan
+//! has recorded in its objects. The process may therefore stop after any step, and the next
+//! reconcile continues from there. Objects are applied before a pod restarts, and obsolete objects
+//! are deleted last, so that their replacements already exist.
 
 mod apply;
 pub mod backups;
@@ -23,6 +23,7 @@ mod upgrade_queue;
 mod volumes;
 mod zones;
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -58,8 +59,8 @@ use crate::error::Error;
 
 /// Events within this time cause only one reconcile.
 const DEBOUNCE: Duration = Duration::from_millis(200);
-/// Time until the next reconcile of a cluster that is as requested. Watches report most changes at
-/// once, but not, for example, that a broker lost its registration.
+/// Time until the next reconcile of a cluster that matches its spec. Watches report most changes
+/// immediately, but not, for example, that a broker has lost its registration.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Time until the next reconcile while a change is in progress.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
@@ -71,8 +72,8 @@ const INVALID_REQUEUE_INTERVAL: Duration = Duration::from_secs(300);
 /// A RocketCluster, or the error if it cannot be parsed.
 pub type RocketClusterParseResult = DeserializeGuard<RocketCluster>;
 
-/// Reconciles the RocketClusters of these namespaces (all, if there are none in the list) until
-/// `shutdown`.
+/// Reconciles the RocketClusters in `namespaces` until `shutdown` is cancelled. An empty list means
+/// all namespaces.
 pub async fn run(
     context: Arc<ReconcileContext>,
     namespaces: &[String],
@@ -88,7 +89,7 @@ pub async fn run(
     context.snapshots.watch_stopped();
 }
 
-/// Runs a controller for each namespace of the list, or one for all if there are none.
+/// Runs one controller for each namespace, or a single one for all namespaces if the list is empty.
 async fn run_per_namespace<'a, F: Future<Output = ()>>(
     namespaces: &'a [String],
     controller: impl Fn(Option<&'a str>) -> F,
@@ -99,65 +100,67 @@ async fn run_per_namespace<'a, F: Future<Output = ()>>(
     future::join_all(namespaces.iter().map(|n| controller(Some(n)))).await;
 }
 
+/// Runs the controller of one namespace, or of all, until `shutdown` is cancelled.
 async fn controller(
     context: Arc<ReconcileContext>,
     namespace: Option<&str>,
     shutdown: CancellationToken,
 ) {
-    let owned = watcher::Config::default().labels(&format!("{LABEL_MANAGED_BY}={MANAGED_BY}"));
+    let managed = watcher::Config::default().labels(&format!("{LABEL_MANAGED_BY}={MANAGED_BY}"));
     let metrics = context.metrics.clone();
+
     new_controller::<RocketClusterParseResult>(&context, namespace)
-        // The number of reconciles has no limit, because most of their time they wait for servers.
-        // See `ReconcileContext::acquire_permit`.
+        // Concurrent reconciles are not limited here, because they spend most of their time waiting
+        // for servers. `ReconcileContext::acquire_permit` limits their use of the API server.
         .with_config(Config::default().debounce(DEBOUNCE))
         .watches(
             api::<PartialObjectMeta<StatefulSet>>(&context, namespace),
-            owned.clone(),
+            managed.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<Service>>(&context, namespace),
-            owned.clone(),
+            managed.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<ConfigMap>>(&context, namespace),
-            owned.clone(),
+            managed.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<ServiceAccount>>(&context, namespace),
-            owned.clone(),
+            managed.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<PodDisruptionBudget>>(&context, namespace),
-            owned.clone(),
+            managed.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<NetworkPolicy>>(&context, namespace),
-            owned.clone(),
+            managed.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<Deployment>>(&context, namespace),
-            owned.clone(),
+            managed.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<Ingress>>(&context, namespace),
-            owned.clone(),
+            managed.clone(),
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<Pod>>(&context, namespace),
-            owned,
+            managed,
             map_to_cluster(&context),
         )
         .watches(
             api::<PartialObjectMeta<PersistentVolumeClaim>>(&context, namespace),
-            // A claim begins with the labels of a selector.
+            // A new claim has only the labels of its StatefulSet's selector.
             watcher::Config::default().labels(LABEL_CLUSTER),
             map_to_cluster(&context),
         )
@@ -171,19 +174,22 @@ async fn controller(
             match result {
                 // The error policy has already logged errors of reconciles.
                 Ok(_) | Err(ControllerError::ReconcilerFailed(..)) => {}
-                // It was deleted. Its objects are deleted after it, and each of them leads here.
-                Err(ControllerError::ObjectNotFound(gone)) => {
-                    metrics
-                        .remove_cluster(gone.namespace.as_deref().unwrap_or_default(), &gone.name);
+                // The cluster was deleted. Its objects are deleted after it, and each deletion
+                // leads here.
+                Err(ControllerError::ObjectNotFound(cluster_ref)) => {
+                    metrics.remove_cluster(
+                        cluster_ref.namespace.as_deref().unwrap_or_default(),
+                        &cluster_ref.name,
+                    );
                 }
-                Err(error) => tracing::warn!(%error, "a watch failed, and is started again"),
+                Err(error) => tracing::warn!(%error, "a watch failed and will be restarted"),
             }
             future::ready(())
         })
         .await;
 }
 
-/// A controller that keeps all objects of a kind in memory, without what the operator never reads.
+/// Creates a controller that caches all objects of a kind, without their `managedFields`.
 fn new_controller<K>(context: &ReconcileContext, namespace: Option<&str>) -> Controller<K>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -202,8 +208,8 @@ where
     Controller::for_stream(objects, reader)
 }
 
-/// Removes the notes of the API server about who has set which field. They need more memory than
-/// the rest of an object.
+/// Removes `managedFields`, the API server's record of who has set which field. It needs more
+/// memory than the rest of an object.
 fn strip_managed_fields(object: &mut impl Resource) {
     object.meta_mut().managed_fields = None;
 }
@@ -218,8 +224,8 @@ where
     }
 }
 
-/// Finds the cluster of a changed object by its label, and forgets what is known of the cluster's
-/// objects.
+/// Returns a function that maps a changed object to its cluster by its label, and invalidates the
+/// cached snapshot of that cluster.
 fn map_to_cluster<K>(
     context: &Arc<ReconcileContext>,
 ) -> impl Fn(PartialObjectMeta<K>) -> Option<ObjectRef<RocketClusterParseResult>> + Send + Sync + 'static
@@ -238,15 +244,16 @@ pub async fn reconcile(
     object: Arc<RocketClusterParseResult>,
     context: Arc<ReconcileContext>,
 ) -> Result<Action, Error> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let result = reconcile_cluster(&object, &context).await;
-    context.metrics.record_reconcile(begun.elapsed());
+    context.metrics.record_reconcile(started_at.elapsed());
     if result.is_ok() {
         context.reset_backoff(&object.namespace().unwrap_or_default(), &object.name_any());
     }
     result
 }
 
+/// Runs the stages of one reconcile, which the module's documentation lists.
 async fn reconcile_cluster(
     object: &RocketClusterParseResult,
     context: &ReconcileContext,
@@ -260,6 +267,7 @@ async fn reconcile_cluster(
             .remove_cluster(&namespace, &object.name_any());
         return Ok(Action::await_change());
     }
+
     let Ok(cluster) = &object.0 else {
         status::write_unreadable(context, object).await;
         return Ok(Action::requeue(INVALID_REQUEUE_INTERVAL));
@@ -272,114 +280,168 @@ async fn reconcile_cluster(
         }
     };
 
-    let (mut seen, quiet) = match observe(context, cluster, &validated).await {
-        Ok(looked) => looked,
+    let (mut snapshot, cached_plan) = match observe(context, cluster, &validated).await {
+        Ok(observation) => observation,
         Err(error) => return report_failure(context, cluster, None, error).await,
     };
-    let _slot = context.acquire_permit().await;
-    if quiet.is_none() {
-        let events =
-            pod_events::latest_warnings(context, cluster, &validated, &seen.observed).await;
-        seen.observed.events.clone_from(&events);
-        // Until the next read, these reasons count.
-        let namespace = &validated.namespace;
-        let name = &validated.name;
-        let add = |known: &mut CompressedClusterSnapshot| known.events = events;
-        context.snapshots.complete(namespace, name, add);
+    let _permit = context.acquire_permit().await;
+    if cached_plan.is_none() {
+        add_pod_warnings(context, cluster, &validated, &mut snapshot.observed).await;
     }
-    let mut plan = quiet.unwrap_or_else(|| plan(&validated, &seen.observed));
+
+    let mut plan = cached_plan.unwrap_or_else(|| plan(&validated, &snapshot.observed));
     if let Some(update) = plan.update.clone() {
         match upgrade_queue::try_start(context, cluster, &plan, update).await {
+            // It is this cluster's turn, so plan again with the update.
             Ok(None) => {
-                seen.observed.takes_update = true;
-                plan = operator_core::plan::plan(&validated, &seen.observed);
+                snapshot.observed.takes_update = true;
+                plan = operator_core::plan::plan(&validated, &snapshot.observed);
             }
-            Ok(waits) => plan.update = waits,
+            Ok(blocked_update) => plan.update = blocked_update,
             Err(error) => return report_failure(context, cluster, None, error).await,
         }
     }
-    lend_services(&mut plan, &seen.observed);
-    context.elections.renew(&context.client, &plan, &seen);
+
+    lend_services(&mut plan, &snapshot.observed);
+    context.elections.renew(&context.client, &plan, &snapshot);
+
     if !plan.cluster.paused && !plan.held {
-        match execute(context, cluster, &plan, &seen).await {
-            Ok(done) => {
-                let refused = [
-                    WaitReason::MembershipChangeFailed,
-                    WaitReason::EvictionRefused,
-                ];
-                if refused.into_iter().any(|why| done.waiting.contains(why)) {
-                    plan.disruption = None;
-                }
-                plan.waiting.merge(done.waiting);
-                plan.refusals.extend(done.refusals);
-            }
+        match execute(context, cluster, &plan, &snapshot).await {
+            Ok(report) => merge_report(&mut plan, report),
             Err(error) => {
-                return report_failure(context, cluster, Some((&plan, &seen.observed)), error)
-                    .await;
+                let progress = Some((&plan, &snapshot.observed));
+                return report_failure(context, cluster, progress, error).await;
             }
         }
     }
-    let written = status::write_reconciled(context, cluster, &plan, &seen.observed).await?;
-    Ok(Action::requeue(requeue_interval(&plan, written.as_ref())))
+
+    let new_status = status::write_reconciled(context, cluster, &plan, &snapshot.observed).await?;
+    Ok(Action::requeue(requeue_interval(
+        &plan,
+        new_status.as_ref(),
+    )))
 }
 
-/// Reads the cluster's objects and asks its servers. If no object has changed since the last look,
-/// and the servers give no reason to change anything, the objects are not read again. Then the plan
-/// is returned, too.
+/// Adds Kubernetes' warnings about missing pods to `observed`. They are also stored with the cached
+/// snapshot, where they stay in effect until the objects are read again.
+async fn add_pod_warnings(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    validated: &ValidatedClusterSpec,
+    observed: &mut ObservedCluster,
+) {
+    let events = pod_events::latest_warnings(context, cluster, validated, observed).await;
+    observed.events.clone_from(&events);
+
+    let store_events = |cached: &mut CompressedClusterSnapshot| cached.events = events;
+    context
+        .snapshots
+        .complete(&validated.namespace, &validated.name, store_events);
+}
+
+/// Adds the outcome of executing a plan to that plan, from which the status is derived.
+fn merge_report(plan: &mut ReconcilePlan, report: PlanExecutionReport) {
+    let was_disruption_refused = report.waiting.contains(WaitReason::MembershipChangeFailed)
+        || report.waiting.contains(WaitReason::EvictionRefused);
+    if was_disruption_refused {
+        plan.disruption = None;
+    }
+    plan.waiting.merge(report.waiting);
+    plan.refusals.extend(report.refusals);
+}
+
+/// Reads the cluster's objects and queries its servers.
+///
+/// If no object has changed since the last read, and the servers give no reason to change anything,
+/// the cached objects are used. In that case the plan that showed this is returned too.
 async fn observe(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     validated: &ValidatedClusterSpec,
 ) -> Result<(ClusterSnapshot, Option<ReconcilePlan>), Error> {
+    if let Some((snapshot, plan)) = observe_cached(context, cluster, validated).await {
+        return Ok((snapshot, Some(plan)));
+    }
+
+    let mut snapshot = read_snapshot(context, cluster, validated).await?;
+    operator_executor::observe(&*snapshot.servers, validated, &mut snapshot.observed).await;
+    Ok((snapshot, None))
+}
+
+/// Queries the servers, and plans from the cached objects. Returns `None` if the objects have to be
+/// read again, which is always so before anything is changed.
+async fn observe_cached(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    validated: &ValidatedClusterSpec,
+) -> Option<(ClusterSnapshot, ReconcilePlan)> {
     let namespace = &validated.namespace;
     let name = &validated.name;
     let status = cluster.status.as_ref();
-    let rolls = reports_rolling(status);
-    // Another spec may need Secrets that do not exist yet.
-    let is_same = status.and_then(|s| s.observed_generation) == cluster.metadata.generation;
-    let known = context.snapshots.get(namespace, name).filter(|_| is_same);
-    if let Some(mut seen) = known.and_then(|known| known.unpack(validated)) {
-        seen.observed.rolls = rolls;
-        operator_executor::observe(&*seen.servers, validated, &mut seen.observed).await;
-        let plan = plan(validated, &seen.observed);
-        let age = context.snapshots.age(namespace, name);
-        // Whatever is waited for may have happened although no watch reported it.
-        let is_fresh =
-            plan.waiting.is_empty() || age.is_some_and(|age| age < STALLED_REQUEUE_INTERVAL);
-        if is_noop(&plan) && is_fresh {
-            return Ok((seen, Some(plan)));
-        }
+
+    // A new spec may need Secrets that do not exist yet.
+    if status.and_then(|s| s.observed_generation) != cluster.metadata.generation {
+        return None;
     }
-    let slot = context.acquire_permit().await;
-    let changes = context.snapshots.change_count(namespace, name);
-    let read = snapshot::read(context, validated).await?;
-    let packed = changes.and_then(|_| read.pack());
-    let mut seen = read.into_snapshot(validated, &context.admin);
-    seen.observed.rolls = rolls;
-    let servers = secrets::cluster_admin(context, cluster, validated, &seen.observed).await;
-    let new_secret = validated.security.tls.as_ref().map(|tls| &tls.secret);
-    seen.servers = match servers {
-        // The plan then keeps TLS as it is. If the servers have this Secret, it fails again.
-        Err(error) if matches!(&error, Error::Secret { name, .. } if Some(name) == new_secret) => {
-            seen.observed.unusable_tls_secret = Some(error.to_string());
-            secrets::cluster_admin(context, cluster, validated, &seen.observed).await?
-        }
-        servers => servers?,
-    };
-    drop(slot);
-    if seen.observed.unusable_tls_secret.is_some() {
-        // No watch reports a Secret.
-        context.snapshots.invalidate(namespace, name);
-    } else if let Some(packed) = packed {
-        let known = CompressedClusterSnapshot::new(packed, &seen.servers);
-        context.snapshots.insert(namespace, name, changes, &known);
-    }
-    operator_executor::observe(&*seen.servers, validated, &mut seen.observed).await;
-    Ok((seen, None))
+
+    let mut snapshot = context.snapshots.get(namespace, name)?.unpack(validated)?;
+    snapshot.observed.rolls = reports_rolling(status);
+    operator_executor::observe(&*snapshot.servers, validated, &mut snapshot.observed).await;
+    let plan = plan(validated, &snapshot.observed);
+
+    // Whatever the plan waits for may have happened without a watch reporting it.
+    let age = context.snapshots.age(namespace, name);
+    let is_fresh = plan.waiting.is_empty() || age.is_some_and(|age| age < STALLED_REQUEUE_INTERVAL);
+    (is_noop(&plan) && is_fresh).then_some((snapshot, plan))
 }
 
-/// Whether a plan changes nothing. It may wait for pods and their servers; watches report when a
-/// pod changes.
+/// Reads the cluster's objects from the API server, reconciles its Secrets, and caches the result.
+/// The snapshot does not have the servers' reports yet.
+async fn read_snapshot(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    validated: &ValidatedClusterSpec,
+) -> Result<ClusterSnapshot, Error> {
+    let namespace = &validated.namespace;
+    let name = &validated.name;
+
+    let permit = context.acquire_permit().await;
+    let change_count = context.snapshots.change_count(namespace, name);
+    let live_objects = snapshot::read(context, validated).await?;
+    // Without watches there is no change count, and nothing is cached.
+    let packed = change_count.and_then(|_| live_objects.pack());
+    let mut snapshot = live_objects.into_snapshot(validated, &context.admin);
+    snapshot.observed.rolls = reports_rolling(cluster.status.as_ref());
+
+    let desired_secret = validated.security.tls.as_ref().map(|tls| &tls.secret);
+    let admin_result =
+        secrets::cluster_admin(context, cluster, validated, &snapshot.observed).await;
+    snapshot.servers = match admin_result {
+        // If the spec's TLS Secret is unusable, the plan keeps TLS as it is. The second attempt
+        // fails too if the servers already use that Secret.
+        Err(error) if matches!(&error, Error::Secret { name, .. } if Some(name) == desired_secret) =>
+        {
+            snapshot.observed.unusable_tls_secret = Some(error.to_string());
+            secrets::cluster_admin(context, cluster, validated, &snapshot.observed).await?
+        }
+        other => other?,
+    };
+    drop(permit);
+
+    if snapshot.observed.unusable_tls_secret.is_some() {
+        // Secrets are not watched, so the next reconcile has to read this one again.
+        context.snapshots.invalidate(namespace, name);
+    } else if let Some(packed) = packed {
+        let compressed = CompressedClusterSnapshot::new(packed, &snapshot.servers);
+        context
+            .snapshots
+            .insert(namespace, name, change_count, &compressed);
+    }
+    Ok(snapshot)
+}
+
+/// Whether a plan changes nothing. Such a plan may still wait for pods and their servers; watches
+/// report when a pod changes.
 fn is_noop(plan: &ReconcilePlan) -> bool {
     plan.outdated.is_empty()
         && plan.disruption.is_none()
@@ -393,120 +455,165 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
         && !plan.changes_record
 }
 
+/// Carries out a plan, and returns what it still waits for and what was rejected.
 async fn execute(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     plan: &ReconcilePlan,
-    seen: &ClusterSnapshot,
+    snapshot: &ClusterSnapshot,
 ) -> Result<PlanExecutionReport, Error> {
-    // First, because a claim goes with its pod only if the cluster is no longer its owner.
-    let refused_claim = volumes::update_claims(context, cluster, &plan.claim_updates).await?;
-    let (changed, mut refused) = apply::apply(context, cluster, &plan.objects, seen).await?;
-    refused.extend(refused_claim);
-    let mut done = operator_executor::execute(&*seen.servers, plan, &seen.observed).await;
+    let observed = &snapshot.observed;
+
+    // Claims are updated first, because a claim is deleted with its pod only if the cluster is no
+    // longer its owner.
+    let claim_refusal = volumes::update_claims(context, cluster, &plan.claim_updates).await?;
+    let (changed_sets, object_refusals) =
+        apply::apply(context, cluster, &plan.objects, snapshot).await?;
+    let mut report = operator_executor::execute(&*snapshot.servers, plan, observed).await;
+    report.refusals.extend(object_refusals);
+    report.refusals.extend(claim_refusal);
+
     // Pods can be compared with a changed template only after Kubernetes has given it a revision.
-    // Until then the cluster does not count as up to date.
-    let pending = changed.first().map(|set| revision_pending_message(set));
-    done.waiting.add(WaitReason::Revision, pending);
-    done.refusals.extend(refused);
-    for event in &done.events {
-        let about = reference(cluster);
-        let kind = EventType::Normal;
+    // Until then the cluster is not considered up to date.
+    let pending_revision = changed_sets
+        .first()
+        .map(|set| revision_pending_message(set));
+    report.waiting.add(WaitReason::Revision, pending_revision);
+
+    for event in &report.events {
         context
-            .record_event(&about, kind, event.reason, event.action, &event.note)
+            .record_event(
+                &reference(cluster),
+                EventType::Normal,
+                event.reason,
+                event.action,
+                &event.note,
+            )
             .await;
     }
-    // The plan was made before the objects were applied. If the StatefulSet has just changed, the
-    // next reconcile decides again.
-    let restarts = plan
-        .restarts()
-        .iter()
-        .filter(|restart| !changed.contains(&restart.stateful_set));
-    let restarted = restarts.map(|restart| apply::restart(context, cluster, restart));
-    for refused in future::join_all(restarted).await {
-        done.waiting.add(WaitReason::EvictionRefused, refused?);
-    }
-    if let Some(DisruptivePlanStep::Rebuild(broker)) = &plan.disruption
-        && !changed.contains(&broker.stateful_set)
-    {
-        let refused = volumes::rebuild(context, cluster, broker).await?;
-        done.waiting.add(WaitReason::EvictionRefused, refused);
-    }
-    let refused = image_checks::reconcile(context, plan, &seen.observed).await?;
-    done.refusals.extend(refused);
-    apply::prune(context, cluster, &plan.objects, seen).await?;
-    let growth = volumes::expand(context, cluster, plan, &seen.observed).await?;
-    done.waiting
-        .add(WaitReason::VolumeExpansion, growth.waiting);
-    done.refusals.extend(growth.refusals);
-    volumes::replace_lost(context, cluster, plan, &seen.observed).await?;
-    let refused = volumes::label(context, cluster, &seen.observed).await?;
-    done.refusals.extend(refused);
-    // Last, so that nothing else waits for the user if somebody refuses the console, as webhooks
-    // for Ingresses do.
-    match apply::console(context, cluster, &plan.objects, seen).await {
-        Err(error) if error.is_permanent() => done.refusals.push(RejectedSpecChange {
+
+    restart_pods(context, cluster, plan, &changed_sets, &mut report).await?;
+    let image_refusal = image_checks::reconcile(context, plan, observed).await?;
+    report.refusals.extend(image_refusal);
+    apply::prune(context, cluster, &plan.objects, snapshot).await?;
+
+    let expansion = volumes::expand(context, cluster, plan, observed).await?;
+    report
+        .waiting
+        .add(WaitReason::VolumeExpansion, expansion.waiting);
+    report.refusals.extend(expansion.refusals);
+    volumes::replace_lost(context, cluster, plan, observed).await?;
+    let label_refusal = volumes::label(context, cluster, observed).await?;
+    report.refusals.extend(label_refusal);
+
+    // The console comes last, so that nothing else has to wait for the user if it is rejected, for
+    // example by an admission webhook for Ingresses.
+    match apply::console(context, cluster, &plan.objects, snapshot).await {
+        Ok(changed_deployment) => {
+            let pending_rollout = changed_deployment.map(|name| revision_pending_message(&name));
+            report.waiting.add(WaitReason::Revision, pending_rollout);
+        }
+        Err(error) if error.is_permanent() => report.refusals.push(RejectedSpecChange {
             reason: RefusalReason::ConsoleRefused,
             message: error.to_string(),
         }),
-        changed => {
-            let pending = changed?.map(|name| revision_pending_message(&name));
-            done.waiting.add(WaitReason::Revision, pending);
-        }
+        Err(error) => return Err(error),
     }
-    Ok(done)
+    Ok(report)
+}
+
+/// Restarts or rebuilds the pods that the plan has chosen, and adds refused evictions to `report`.
+///
+/// The pods of `changed_sets` are skipped. The plan was made before those StatefulSets changed, so
+/// the next reconcile has to decide again.
+async fn restart_pods(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    plan: &ReconcilePlan,
+    changed_sets: &BTreeSet<String>,
+    report: &mut PlanExecutionReport,
+) -> Result<(), Error> {
+    let restarts = plan
+        .restarts()
+        .iter()
+        .filter(|restart| !changed_sets.contains(&restart.stateful_set))
+        .map(|restart| apply::restart(context, cluster, restart));
+    for refusal in future::join_all(restarts).await {
+        report.waiting.add(WaitReason::EvictionRefused, refusal?);
+    }
+
+    if let Some(DisruptivePlanStep::Rebuild(broker)) = &plan.disruption
+        && !changed_sets.contains(&broker.stateful_set)
+    {
+        let refusal = volumes::rebuild(context, cluster, broker).await?;
+        report.waiting.add(WaitReason::EvictionRefused, refusal);
+    }
+    Ok(())
 }
 
 /// Reports an error in the status, if possible, and returns it.
 async fn report_failure(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    seen: Option<(&ReconcilePlan, &ObservedCluster)>,
+    progress: Option<(&ReconcilePlan, &ObservedCluster)>,
     error: Error,
 ) -> Result<Action, Error> {
-    // What was read for an earlier spec must not hide the failure from the next reconcile.
+    // Drop the cached snapshot. It was read for an earlier spec, and could hide the failure from
+    // the next reconcile.
     let namespace = cluster.namespace().unwrap_or_default();
     context
         .snapshots
         .invalidate(&namespace, &cluster.name_any());
-    if let Err(second) = status::write_failed(context, cluster, seen, &error).await {
+
+    if let Err(second) = status::write_failed(context, cluster, progress, &error).await {
         tracing::debug!(%second, "status not written");
     }
     Err(error)
 }
 
+/// Returns the time until the next reconcile after a successful one.
 fn requeue_interval(
     plan: &ReconcilePlan,
     status: Option<&operator_core::api::RocketClusterStatus>,
 ) -> Duration {
-    let quiet = plan.is_converged() && plan.configure.is_empty();
-    if quiet || plan.cluster.paused || plan.held {
-        // A cluster that will soon have its turn looks more often than the last one of many.
-        let waits = plan
+    let is_settled = plan.is_converged() && plan.configure.is_empty();
+    if is_settled || plan.cluster.paused || plan.held {
+        // The fewer clusters are ahead of this one in the upgrade queue, the more often it checks.
+        let clusters_ahead = plan
             .update
-            .iter()
-            .filter_map(|update| update.waits.as_ref());
-        let ahead = waits.map(|waits| waits.ahead).find(|ahead| *ahead > 0);
-        return ahead.map_or(RESYNC_INTERVAL, |ahead| {
-            REQUEUE_INTERVAL.saturating_mul(ahead).min(RESYNC_INTERVAL)
-        });
+            .as_ref()
+            .and_then(|update| update.waits.as_ref())
+            .map_or(0, |blocker| blocker.ahead);
+        return if clusters_ahead > 0 {
+            REQUEUE_INTERVAL
+                .saturating_mul(clusters_ahead)
+                .min(RESYNC_INTERVAL)
+        } else {
+            RESYNC_INTERVAL
+        };
     }
-    let waits = status
+
+    // A change is in progress. Poll less often once any part of it has stalled.
+    let wait_starts = status
         .iter()
         .flat_map(|status| &status.waiting)
         .map(|wait| &wait.since);
-    let drains = status.iter().filter_map(|status| status.scale_in.as_ref());
-    let since = waits.chain(drains.map(|row| &row.progressed));
-    let since = since.map(|since| since.0.as_second()).min();
+    let last_drain_progress = status
+        .and_then(|status| status.scale_in.as_ref())
+        .map(|scale_in| &scale_in.progressed);
+    let oldest_wait = wait_starts
+        .chain(last_drain_progress)
+        .map(|since| since.0.as_second())
+        .min();
     let now = status::now().0.as_second();
-    if since.is_some_and(|since| now - since > operator_core::status::LONG_WAIT_SECONDS) {
+    if oldest_wait.is_some_and(|since| now - since > operator_core::status::LONG_WAIT_SECONDS) {
         STALLED_REQUEUE_INTERVAL
     } else {
         REQUEUE_INTERVAL
     }
 }
 
-/// After a failure, the next reconcile of this object waits longer each time. Other objects are not
+/// Requeues a cluster whose reconcile has failed, with exponential backoff. Other clusters are not
 /// affected.
 pub fn error_policy(
     object: Arc<RocketClusterParseResult>,
@@ -516,20 +623,20 @@ pub fn error_policy(
     retry(&context, &*object, &object.name_any(), "reconcile", error)
 }
 
-/// Plans the next reconcile after a failure. `counted` is the name under which the object's
-/// failures are counted, and `what` is for the log.
+/// Logs a failed reconcile, and schedules the next one. The object's failures are counted under
+/// `backoff_key`, and `activity` names the reconcile in the log.
 fn retry(
     context: &ReconcileContext,
     object: &impl ResourceExt,
-    counted: &str,
-    what: &str,
+    backoff_key: &str,
+    activity: &str,
     error: &Error,
 ) -> Action {
     let namespace = object.namespace().unwrap_or_default();
     let name = object.name_any();
-    let pause = context.next_backoff(&namespace, counted);
+    let pause = context.next_backoff(&namespace, backoff_key);
     context.metrics.record_failure(error.reason());
-    tracing::warn!(namespace, name, %error, pause_seconds = pause.as_secs(), "{what} stopped");
+    tracing::warn!(namespace, name, %error, pause_seconds = pause.as_secs(), "{activity} stopped");
     Action::requeue(pause)
 }
 
@@ -540,7 +647,7 @@ fn reference(
     object.object_ref(&())
 }
 
-/// Sends the user a warning.
+/// Publishes a Warning event about an object.
 async fn warn(
     context: &ReconcileContext,
     object: &(impl Resource<DynamicType = ()> + Debug),

@@ -1,6 +1,6 @@
-//! Finds out why Kubernetes does not create or start a pod: for example a quota, a policy, a
-//! webhook, or a volume that cannot be created or mounted. For a StatefulSet this is only in events
-//! and not in a status.
+//! Finds out why Kubernetes does not create or start a pod: for example because of a quota, a
+//! policy, a webhook, or a volume that cannot be provisioned or mounted. For a StatefulSet, these
+//! reasons appear only in events, not in a status.
 
 use std::collections::BTreeMap;
 
@@ -12,23 +12,40 @@ use kube::Api;
 use kube::api::ListParams;
 use operator_core::api::RocketCluster;
 use operator_core::build::CLAIM;
-use operator_core::plan::{ObservedCluster, desired_pods};
+use operator_core::plan::{DesiredPod, ObservedCluster, desired_pods};
 use operator_core::validate::ValidatedClusterSpec;
 use operator_executor::with_existing_brokers;
 
 use crate::controller::context::ReconcileContext;
 
-/// Events are read only for pods that are missing for this long. Most pods exist by then.
+/// Events are read only for pods that have been missing for this long. Most pods exist by then.
 const QUERY_AFTER_SECONDS: i64 = 5;
-/// Limit of pods whose events are read. Messages do not name more pods either.
+/// Maximum number of pods whose events are read. Status messages do not name more pods either.
 const MAX_QUERIED_PODS: usize = 5;
 /// An event may be this much older than the reconcile that first missed the pod.
 const EVENT_SLACK_SECONDS: i64 = 60;
 
-/// Reason of an event about a pod: Kubernetes has lost its node.
+/// The reason of a pod's event that says that Kubernetes has lost contact with its node.
 const NODE_LOST: &str = "NodeNotReady";
 
-/// The last warning about each pod that is missing or has not started.
+/// An object whose warnings may explain why a pod does not run.
+struct WarningSource {
+    kind: &'static str,
+    name: String,
+    /// If set, only warnings with this reason are relevant.
+    reason: Option<&'static str>,
+}
+
+/// A pod that the cluster is waiting for, and where to look for the cause.
+struct PodQuery {
+    pod: String,
+    node: Option<String>,
+    sources: Vec<WarningSource>,
+    /// When the wait began, in seconds since the Unix epoch.
+    waiting_since: i64,
+}
+
+/// Returns the latest warning about each pod that is missing or has not started, by pod name.
 pub(super) async fn latest_warnings(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -37,69 +54,101 @@ pub(super) async fn latest_warnings(
 ) -> BTreeMap<String, String> {
     let api: Api<Event> = Api::namespaced(context.client.clone(), &validated.namespace);
     let now = super::status::now().0.as_second();
-    let waiting = cluster.status.iter().flat_map(|status| &status.waiting);
-    // A group that is to be removed needs its pods, too.
-    let wanted = desired_pods(&with_existing_brokers(validated, observed));
-    let asked = waiting
+    // A group that is about to be removed needs its pods too.
+    let pods = desired_pods(&with_existing_brokers(validated, observed));
+
+    let queries: Vec<PodQuery> = cluster
+        .status
+        .iter()
+        .flat_map(|status| &status.waiting)
         .filter(|wait| now - wait.since.0.as_second() >= QUERY_AFTER_SECONDS)
         .filter_map(|wait| {
-            let wanted = wanted.iter().find(|w| w.pod == wait.r#for)?;
-            let about = match observed.pod(&wanted.pod) {
-                None => vec![("StatefulSet", wanted.stateful_set.clone(), "")],
-                Some(pod) if pod.ip.is_none() && !pod.terminating => vec![
-                    ("Pod", wanted.pod.clone(), ""),
-                    (
-                        "PersistentVolumeClaim",
-                        format!("{CLAIM}-{}", wanted.pod),
-                        "",
-                    ),
-                ],
-                // It ran. Other warnings, such as failed probes, are part of a slow start.
-                Some(pod) if !pod.ready && pod.server.is_none() && !pod.terminating => {
-                    vec![("Pod", wanted.pod.clone(), NODE_LOST)]
-                }
-                Some(_) => return None,
-            };
-            let node = observed.pod(&wanted.pod).and_then(|pod| pod.node.clone());
-            Some((wanted.pod.clone(), about, node, wait.since.0.as_second()))
+            let desired = pods.iter().find(|desired| desired.pod == wait.r#for)?;
+            Some(PodQuery {
+                pod: desired.pod.clone(),
+                node: observed.pod(&desired.pod).and_then(|pod| pod.node.clone()),
+                sources: warning_sources(desired, observed)?,
+                waiting_since: wait.since.0.as_second(),
+            })
         })
         .take(MAX_QUERIED_PODS)
-        .map(|(pod, about, node, since)| {
-            let api = api.clone();
-            async move {
-                let lists = about
-                    .iter()
-                    .map(|(kind, name, reason)| warnings(&api, kind, name, reason));
-                let all: Vec<Event> = future::join_all(lists)
-                    .await
-                    .into_iter()
-                    .flatten()
-                    .collect();
-                let message = latest_message(&pod, &all, since - EVENT_SLACK_SECONDS)?;
-                let is_lost = about.iter().any(|(.., reason)| *reason == NODE_LOST);
-                let message = match node.filter(|_| is_lost) {
-                    Some(node) => format!("{NODE_LOST}: node {node} does not answer Kubernetes"),
-                    None => message,
-                };
-                Some((pod, message))
-            }
-        });
-    future::join_all(asked)
+        .collect();
+
+    let lookups = queries.into_iter().map(|query| latest_warning(&api, query));
+    future::join_all(lookups)
         .await
         .into_iter()
         .flatten()
         .collect()
 }
 
-/// The warnings about an object; with a `reason` only those that have it.
-async fn warnings(api: &Api<Event>, kind: &str, name: &str, reason: &str) -> Vec<Event> {
-    let mut about = format!("involvedObject.kind={kind},involvedObject.name={name},type=Warning");
-    if !reason.is_empty() {
-        about.push_str(&format!(",reason={reason}"));
+/// Returns the objects whose warnings may explain the state of a pod, or `None` if events cannot
+/// explain it.
+fn warning_sources(desired: &DesiredPod, observed: &ObservedCluster) -> Option<Vec<WarningSource>> {
+    let source = |kind, name, reason| WarningSource { kind, name, reason };
+    match observed.pod(&desired.pod) {
+        None => Some(vec![source(
+            "StatefulSet",
+            desired.stateful_set.clone(),
+            None,
+        )]),
+        Some(pod) if pod.terminating => None,
+        Some(pod) if pod.ip.is_none() => {
+            let claim = format!("{CLAIM}-{}", desired.pod);
+            Some(vec![
+                source("Pod", desired.pod.clone(), None),
+                source("PersistentVolumeClaim", claim, None),
+            ])
+        }
+        // The pod has started. Other warnings, such as failed probes, are normal during a slow
+        // start.
+        Some(pod) if !pod.ready && pod.server.is_none() => {
+            Some(vec![source("Pod", desired.pod.clone(), Some(NODE_LOST))])
+        }
+        Some(_) => None,
     }
-    match api.list(&ListParams::default().fields(&about)).await {
-        Ok(found) => found.items,
-        // No decision depends on the reason; the message just does not have it.
+}
+
+/// Returns the pod's name and the latest warning about it, if there is one.
+async fn latest_warning(api: &Api<Event>, query: PodQuery) -> Option<(String, String)> {
+    let lists = query.sources.iter().map(|source| warnings(api, source));
+    let events: Vec<Event> = future::join_all(lists)
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
+    let latest = latest_message(
+        &query.pod,
+        &events,
+        query.waiting_since - EVENT_SLACK_SECONDS,
+    )?;
+
+    let is_node_lost = query
+        .sources
+        .iter()
+        .any(|source| source.reason == Some(NODE_LOST));
+    let message = match query.node {
+        Some(node) if is_node_lost => {
+            format!("{NODE_LOST}: node {node} does not answer Kubernetes")
+        }
+        _ => latest,
+    };
+    Some((query.pod, message))
+}
+
+/// Lists the relevant warnings about an object.
+async fn warnings(api: &Api<Event>, source: &WarningSource) -> Vec<Event> {
+    let kind = source.kind;
+    let name = source.name.as_str();
+    let mut selector =
+        format!("involvedObject.kind={kind},involvedObject.name={name},type=Warning");
+    if let Some(reason) = source.reason {
+        selector.push_str(&format!(",reason={reason}"));
+    }
+
+    match api.list(&ListParams::default().fields(&selector)).await {
+        Ok(list) => list.items,
+        // No decision depends on the events. The status message just lacks the cause.
         Err(error) => {
             tracing::debug!(%error, kind, name, "events not read");
             Vec::new()
@@ -107,32 +156,39 @@ async fn warnings(api: &Api<Event>, kind: &str, name: &str, reason: &str) -> Vec
     }
 }
 
+/// When an event last occurred: the latest of its timestamps, or else its creation time.
 fn time(event: &Event) -> Option<Timestamp> {
-    let series = event
+    let series_time = event
         .series
         .as_ref()
-        .and_then(|s| s.last_observed_time.as_ref());
-    let last = event.last_timestamp.as_ref().map(|Time(at)| *at);
-    let known = last.into_iter().chain(series.map(|time| time.0));
-    let made = event.event_time.as_ref().map(|time| time.0);
-    known.chain(made).max().or_else(|| {
-        event
-            .metadata
-            .creation_timestamp
-            .as_ref()
-            .map(|Time(at)| *at)
-    })
+        .and_then(|series| series.last_observed_time.as_ref())
+        .map(|time| time.0);
+    let last_time = event.last_timestamp.as_ref().map(|Time(time)| *time);
+    let event_time = event.event_time.as_ref().map(|time| time.0);
+    let creation_time = event
+        .metadata
+        .creation_timestamp
+        .as_ref()
+        .map(|Time(time)| *time);
+
+    [last_time, series_time, event_time]
+        .into_iter()
+        .flatten()
+        .max()
+        .or(creation_time)
 }
 
-/// The newest message since the pod is missing. A message about this pod is preferred to one about
-/// another pod of its StatefulSet, which stops at the first pod that it cannot create.
+/// Returns the newest message that is not older than `not_before`. A message about `pod` is
+/// preferred to one about another pod of its StatefulSet, which stops at the first pod that it
+/// cannot create.
 fn latest_message(pod: &str, events: &[Event], not_before: i64) -> Option<String> {
     let messages = events
         .iter()
         .filter_map(|event| Some((time(event)?, event.message.as_ref()?)))
         .filter(|(at, _)| at.as_second() >= not_before);
     let (_, message) = messages.max_by_key(|(at, message)| (message.contains(pod), *at))?;
-    // "create Pod X in StatefulSet Y failed error: …"
+
+    // Strip the prefix of "create Pod X in StatefulSet Y failed error: …".
     let reason = message.split_once(" failed error: ");
     Some(
         reason

@@ -1,8 +1,9 @@
 //! The Secrets of a cluster with users or TLS, and the client that reaches its servers with them.
 //!
-//! A Secret that exists is used as it is, whoever made it. So nothing that happens to the status or
-//! to the operator changes a password. Only certificates that the operator made itself are renewed.
-//! Its Secrets stay as long as the brokers' volumes do, whose users are encrypted with them.
+//! An existing Secret is used as it is, whoever created it, so nothing that happens to the status
+//! or to the operator changes a password. Only certificates that the operator has issued itself are
+//! renewed. The operator's Secrets are kept as long as the brokers' volumes, because the users
+//! stored there are encrypted with them.
 
 mod authority;
 
@@ -20,7 +21,7 @@ use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY, labels};
 use operator_core::names;
 use operator_core::plan::{ObservedClaim, ObservedCluster, effective_security};
 use operator_core::security::{self, SecretData};
-use operator_core::validate::{PasswordRotation, ValidatedClusterSpec};
+use operator_core::validate::{PasswordRotation, ValidatedClusterSpec, ValidatedTlsSpec};
 use operator_executor::ClusterAdmin;
 use remoting::signature::{self, Credentials};
 use remoting::tls::{self, ClientTlsPemBundle};
@@ -31,8 +32,8 @@ pub(super) use self::authority::is_current;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict};
 
-/// As whom the operator asks the servers of a cluster. It has no `Debug`, so that it gets into no
-/// log.
+/// The credentials with which the operator connects to the servers of a cluster. This type does not
+/// implement `Debug`, so that it cannot end up in a log.
 #[derive(Clone, PartialEq, Eq)]
 struct OperatorClientCredentials {
     /// Name and password of a user.
@@ -40,7 +41,7 @@ struct OperatorClientCredentials {
     tls: Option<ClientTlsPemBundle>,
 }
 
-/// Limit of remembered clients. When it is reached, all are forgotten and made once more.
+/// Maximum number of entries in each of the caches below. A cache that reaches it is cleared.
 const MAX_CACHE_ENTRIES: usize = 10_000;
 
 /// The clients for clusters with users or TLS, by namespace and name.
@@ -67,10 +68,10 @@ impl AdminClientCache {
 
     /// The secret that the operator shares with the pods of a cluster with users.
     pub(super) fn secret(&self, namespace: &str, name: &str) -> Option<signature::SigningKey> {
-        let (identity, _) = self.get(namespace, name)?;
-        identity
+        let (credentials, _) = self.get(namespace, name)?;
+        credentials
             .user
-            .map(|(_, own)| signature::SigningKey::new(&own))
+            .map(|(_, password)| signature::SigningKey::new(&password))
     }
 
     /// The CAs that the operator trusted last for a cluster, in PEM format.
@@ -78,6 +79,7 @@ impl AdminClientCache {
         self.get(namespace, name)?.0.tls?.ca_certificate
     }
 
+    /// Stores the client of a cluster, or removes it if `client` is `None`.
     fn insert(
         &self,
         namespace: &str,
@@ -98,7 +100,8 @@ impl AdminClientCache {
     }
 }
 
-/// The passwords in the brokers' Secrets, by namespace and name of the cluster and their number.
+/// The passwords in the brokers' Secrets, by the namespace and name of the cluster, and then by the
+/// number of the Secret.
 #[derive(Default)]
 pub(crate) struct BrokerPasswordCache(Mutex<HashMap<(String, String), HashMap<i32, String>>>);
 
@@ -109,24 +112,24 @@ impl BrokerPasswordCache {
     }
 
     fn insert(&self, namespace: &str, name: &str, number: i32, password: Option<&String>) {
-        if let (Ok(mut all), Some(password)) = (self.0.lock(), password) {
-            if all.len() >= MAX_CACHE_ENTRIES {
-                all.clear();
+        if let (Ok(mut clusters), Some(password)) = (self.0.lock(), password) {
+            if clusters.len() >= MAX_CACHE_ENTRIES {
+                clusters.clear();
             }
-            let own = all.entry((namespace.to_owned(), name.to_owned()));
-            own.or_default().insert(number, password.clone());
+            let entry = clusters.entry((namespace.to_owned(), name.to_owned()));
+            entry.or_default().insert(number, password.clone());
         }
     }
 
     fn forget(&self, namespace: &str, name: &str) {
-        if let Ok(mut all) = self.0.lock() {
-            all.remove(&(namespace.to_owned(), name.to_owned()));
+        if let Ok(mut clusters) = self.0.lock() {
+            clusters.remove(&(namespace.to_owned(), name.to_owned()));
         }
     }
 }
 
-/// The way to the servers of a cluster. Makes the Secrets that are missing, and renews
-/// certificates.
+/// Returns an admin client with the credentials that the cluster's servers require. On the way,
+/// creates the missing Secrets and renews certificates.
 pub(super) async fn cluster_admin(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -144,28 +147,32 @@ pub(super) async fn cluster_admin(
             || observed.claims.values().any(ObservedClaim::is_left_behind),
         has_changed_certificate: AtomicBool::new(false),
     };
+
     let Some(identity) = secrets.identity(observed).await? else {
         context.clients.insert(namespace, name, None);
         return Ok(Arc::clone(&context.admin));
     };
-    // The identity is still good after one step, and the next reconcile reads it again.
+
+    // The credentials stay valid after one renewal step, and the next reconcile reads them again.
     secrets.renew_authority(&identity, observed).await?;
-    let last = context.clients.get(namespace, name);
-    let client = match last.filter(|(before, _)| *before == identity) {
+
+    let cached = context.clients.get(namespace, name);
+    let client = match cached.filter(|(cached_identity, _)| *cached_identity == identity) {
         Some((_, client)) => client,
         None => {
             let client = connect(&identity).map_err(|error| {
                 let tls = effective_security(validated, observed).tls;
                 unusable(&tls.map(|tls| tls.secret).unwrap_or_default(), &error)
             })?;
-            let kept = Some((identity, client.clone()));
-            context.clients.insert(namespace, name, kept);
+            let entry = Some((identity, client.clone()));
+            context.clients.insert(namespace, name, entry);
             client
         }
     };
     Ok(context.admin.with_client(&client))
 }
 
+/// Creates a client that uses these credentials.
 fn connect(identity: &OperatorClientCredentials) -> Result<RemotingClient, tls::TlsSetupError> {
     let credentials = identity.user.clone().map(|(access_key, secret_key)| {
         Arc::new(Credentials {
@@ -193,6 +200,7 @@ fn pem_bundle(mut data: SecretData) -> ClientTlsPemBundle {
     }
 }
 
+/// The error for a Secret that cannot be used because of `problem`.
 pub(super) fn unusable(name: &str, problem: &dyn std::fmt::Display) -> Error {
     Error::Secret {
         name: name.to_owned(),
@@ -200,63 +208,81 @@ pub(super) fn unusable(name: &str, problem: &dyn std::fmt::Display) -> Error {
     }
 }
 
+/// Creates, reads and updates the Secrets of one cluster during a reconcile.
 struct SecretReconciler<'a> {
     context: &'a ReconcileContext,
     cluster: &'a RocketCluster,
     validated: &'a ValidatedClusterSpec,
     api: Api<Secret>,
-    /// A volume of a broker will outlive the cluster.
+    /// Whether any broker's volume will outlive the cluster.
     keeps_volumes: bool,
-    /// This reconcile has changed the servers' TLS Secret.
+    /// Whether this reconcile has changed the servers' TLS Secret.
     has_changed_certificate: AtomicBool,
 }
 
 impl SecretReconciler<'_> {
-    /// `None`: the cluster has neither users nor TLS, or it is paused and has no Secrets yet.
+    /// Returns the operator's credentials for this cluster. Returns `None` if the cluster has
+    /// neither users nor TLS, or if it is paused and has no Secrets yet.
     async fn identity(
         &self,
         observed: &ObservedCluster,
     ) -> Result<Option<OperatorClientCredentials>, Error> {
-        let now = effective_security(self.validated, observed);
-        if now.authentication.is_none() {
+        let settings = effective_security(self.validated, observed);
+        if settings.authentication.is_none() {
             let namespace = &self.validated.namespace;
             let cluster = &self.validated.name;
             self.context.broker_passwords.forget(namespace, cluster);
         }
-        if now.is_disabled() {
+        if settings.is_disabled() {
             return Ok(None);
         }
-        let user = match now.authentication {
-            Some(_) => match self.users(now.signs).await? {
+
+        let user = match settings.authentication {
+            Some(_) => match self.users(settings.signs).await? {
                 Some(user) => Some(user),
                 None => return Ok(None),
             },
             None => None,
         };
-        let tls = match &now.tls {
-            Some(tls) => {
-                let Some(mut pem) = self.pem(&tls.secret, observed).await? else {
-                    return Ok(None);
-                };
-                if let Some(secret) = &tls.extra_ca
-                    && let Some(extra) = self.pem(secret, observed).await?
-                {
-                    pem.ca_certificate = pem
-                        .ca_certificate
-                        .zip(extra.ca_certificate)
-                        .map(|(a, b)| format!("{a}\n{b}"));
-                }
-                Some(ClientTlsPemBundle {
-                    ca_certificate: pem.ca_certificate.filter(|_| tls.checks),
-                    ..pem
-                })
-            }
+
+        let tls = match &settings.tls {
+            Some(tls) => match self.client_tls(tls, observed).await? {
+                Some(bundle) => Some(bundle),
+                None => return Ok(None),
+            },
             None => None,
         };
         Ok(Some(OperatorClientCredentials { user, tls }))
     }
 
-    /// The content of a TLS Secret. It is verified before the first server gets its certificate.
+    /// Returns the operator's certificate and the CAs that it trusts, or `None` if the cluster is
+    /// paused and the Secret does not exist yet.
+    async fn client_tls(
+        &self,
+        tls: &ValidatedTlsSpec,
+        observed: &ObservedCluster,
+    ) -> Result<Option<ClientTlsPemBundle>, Error> {
+        let Some(mut bundle) = self.pem(&tls.secret, observed).await? else {
+            return Ok(None);
+        };
+
+        // While the cluster moves to another TLS Secret, the CAs of both are trusted.
+        if let Some(secret) = &tls.extra_ca
+            && let Some(extra) = self.pem(secret, observed).await?
+        {
+            bundle.ca_certificate = bundle
+                .ca_certificate
+                .zip(extra.ca_certificate)
+                .map(|(a, b)| format!("{a}\n{b}"));
+        }
+
+        if !tls.checks {
+            bundle.ca_certificate = None;
+        }
+        Ok(Some(bundle))
+    }
+
+    /// Returns the content of a TLS Secret. A Secret that no server uses yet is verified first.
     async fn pem(
         &self,
         secret: &str,
@@ -265,6 +291,7 @@ impl SecretReconciler<'_> {
         let Some(pem) = self.certificate(secret).await?.map(pem_bundle) else {
             return Ok(None);
         };
+
         let is_in_use = observed
             .pods
             .iter()
@@ -277,25 +304,29 @@ impl SecretReconciler<'_> {
         Ok(Some(pem))
     }
 
-    /// The user of brokers, console and operator. While it changes, the brokers know both.
-    async fn users(&self, signs: PasswordRotation) -> Result<Option<(String, String)>, Error> {
-        let of_admin = names::admin_secret(&self.validated.name);
-        let make = || Ok(security::user(security::ADMIN, random()?));
-        let Some(admin) = self.ensure(&of_admin, BASIC, make).await? else {
+    /// Ensures that the admin's and the brokers' Secrets exist, and returns the name and password
+    /// of the internal user that the brokers, the console and the operator share. During a password
+    /// rotation, the brokers know both the old and the new user.
+    async fn users(&self, rotation: PasswordRotation) -> Result<Option<(String, String)>, Error> {
+        let admin_secret = names::admin_secret(&self.validated.name);
+        let generate = || Ok(security::user(security::ADMIN, random()?));
+        let Some(admin) = self.ensure(&admin_secret, BASIC, generate).await? else {
             return Ok(None);
         };
-        check_user(&of_admin, &admin)?;
-        if let Some(other) = signs.knows {
-            self.ensure_broker_secret(other, &admin).await?;
+        check_user(&admin_secret, &admin)?;
+
+        if let Some(other_number) = rotation.knows {
+            self.ensure_broker_secret(other_number, &admin).await?;
         }
-        let own = self.ensure_broker_secret(signs.with, &admin).await?;
-        Ok(own.map(|own| {
-            let text = |key: &str| own.get(key).cloned().unwrap_or_default();
+        let internal = self.ensure_broker_secret(rotation.with, &admin).await?;
+        Ok(internal.map(|internal| {
+            let text = |key: &str| internal.get(key).cloned().unwrap_or_default();
             (text(security::USERNAME), text(security::PASSWORD))
         }))
     }
 
-    /// The brokers' Secret with this number, which also has the first user.
+    /// Ensures that the brokers' Secret with this number exists, and returns its content. The
+    /// Secret also contains the initial user, `admin`.
     async fn ensure_broker_secret(
         &self,
         number: i32,
@@ -304,65 +335,71 @@ impl SecretReconciler<'_> {
         let cluster = &self.validated.name;
         let name = names::internal_secret(cluster, number);
         let user = names::internal_username(number);
-        // Running brokers know only the password with which they started. If the Secret was
-        // deleted, it gets the same one again.
-        let known = &self.context.broker_passwords;
         let namespace = &self.validated.namespace;
-        let make = || {
-            let password = known.get(namespace, cluster, number);
-            Ok(match password {
+        let passwords = &self.context.broker_passwords;
+
+        // Running brokers know only the password with which they started, so a deleted Secret is
+        // recreated with the same one.
+        let generate = || {
+            let credentials = match passwords.get(namespace, cluster, number) {
                 Some(password) => SecretData::from([
                     (security::USERNAME.to_owned(), user.clone()),
                     (security::PASSWORD.to_owned(), password),
                 ]),
                 None => security::user(&user, random()?),
-            })
+            };
+            Ok(security::broker_secret_data(&credentials, admin))
         };
-        let make = || make().map(|own| security::broker_secret_data(&own, admin));
-        let Some(own) = self.ensure(&name, OPAQUE, make).await? else {
+        let Some(data) = self.ensure(&name, OPAQUE, generate).await? else {
             return Ok(None);
         };
-        check_user(&name, &own)?;
-        known.insert(namespace, cluster, number, own.get(security::PASSWORD));
-        let wanted = security::broker_secret_data(&own, admin);
-        if wanted != own && !self.validated.paused {
-            self.change(&name, &wanted).await?;
+        check_user(&name, &data)?;
+        passwords.insert(namespace, cluster, number, data.get(security::PASSWORD));
+
+        let desired_data = security::broker_secret_data(&data, admin);
+        if desired_data != data && !self.validated.paused {
+            self.change(&name, &desired_data).await?;
         }
-        Ok(Some(own))
+        Ok(Some(data))
     }
 
+    /// Returns the content of the TLS Secret `name`. The operator's own Secret is created and
+    /// renewed as needed; any other is only read and checked.
     async fn certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
-        if name != names::tls_secret(&self.validated.name) {
-            let data = read(&self.api, name).await?.ok_or_else(|| {
-                unusable(
-                    name,
-                    &"it does not exist, but spec.security.tls names it or servers still use it",
-                )
-            })?;
-            let checked = security::check_certificate(&data);
-            return checked
-                .map(|()| Some(data))
-                .map_err(|problem| unusable(name, &problem));
+        if name == names::tls_secret(&self.validated.name) {
+            return self.own_certificate(name).await;
         }
-        self.own_certificate(name).await
+
+        let Some(data) = read(&self.api, name).await? else {
+            let problem =
+                "it does not exist, but spec.security.tls names it or servers still use it";
+            return Err(unusable(name, &problem));
+        };
+        security::check_certificate(&data).map_err(|problem| unusable(name, &problem))?;
+        Ok(Some(data))
     }
 
-    /// The content of a Secret, which is made if it does not exist. `None`: it does not exist, and
-    /// the cluster is paused.
+    /// Returns the content of a Secret, after creating it with `generate` if it does not exist.
+    /// Returns `None` if it does not exist and the cluster is paused.
     async fn ensure(
         &self,
         name: &str,
         kind: &str,
-        make: impl FnOnce() -> Result<SecretData, Error>,
+        generate: impl FnOnce() -> Result<SecretData, Error>,
     ) -> Result<Option<SecretData>, Error> {
-        let found = self.api.get_opt(name).await;
-        if let Some(found) = found.during(|| format!("read Secret {name}"))? {
-            self.set_owners(&found).await?;
-            return Ok(Some(contents(&found)));
+        let existing = self
+            .api
+            .get_opt(name)
+            .await
+            .during(|| format!("read Secret {name}"))?;
+        if let Some(secret) = existing {
+            self.set_owners(&secret).await?;
+            return Ok(Some(contents(&secret)));
         }
         if self.validated.paused {
             return Ok(None);
         }
+
         let metadata = ObjectMeta {
             name: Some(name.to_owned()),
             namespace: Some(self.validated.namespace.clone()),
@@ -370,16 +407,22 @@ impl SecretReconciler<'_> {
             owner_references: Some(self.owners()),
             ..ObjectMeta::default()
         };
-        create(&self.api, metadata, kind, make()?).await.map(Some)
+        create(&self.api, metadata, kind, generate()?)
+            .await
+            .map(Some)
     }
 
-    /// Kubernetes deletes a Secret with its owner.
+    /// The owners for the operator's Secrets. Kubernetes deletes a Secret with its owner, so there
+    /// is none if the volumes outlive the cluster.
     fn owners(&self) -> Vec<OwnerReference> {
-        let owner = self.cluster.controller_owner_ref(&());
-        Vec::from_iter(owner.filter(|_| !self.keeps_volumes))
+        if self.keeps_volumes {
+            return Vec::new();
+        }
+        Vec::from_iter(self.cluster.controller_owner_ref(&()))
     }
 
-    /// Lets a Secret that the operator made stay as long as the brokers' volumes.
+    /// Updates the owners of a Secret that the operator has created, so that it is kept as long as
+    /// the brokers' volumes.
     async fn set_owners(&self, secret: &Secret) -> Result<(), Error> {
         let label = |key: &str| secret.labels().get(key).map(String::as_str);
         let is_ours = label(LABEL_CLUSTER) == Some(self.validated.name.as_str())
@@ -390,6 +433,7 @@ impl SecretReconciler<'_> {
         if !is_ours || self.validated.paused || owners == secret.owner_references() {
             return Ok(());
         }
+
         let metadata = ObjectMeta {
             owner_references: Some(owners),
             resource_version: secret.resource_version(),
@@ -402,15 +446,18 @@ impl SecretReconciler<'_> {
             .map(drop)
     }
 
-    /// Whether the operator made this Secret.
+    /// Whether the operator has created this Secret.
     async fn is_ours(&self, name: &str) -> Result<bool, Error> {
-        let found = self.api.get_metadata_opt(name).await;
-        let found = found.during(|| format!("read Secret {name}"))?;
-        Ok(found
+        let existing = self
+            .api
+            .get_metadata_opt(name)
+            .await
+            .during(|| format!("read Secret {name}"))?;
+        Ok(existing
             .is_some_and(|secret| secret.labels().get(LABEL_CLUSTER) == Some(&self.validated.name)))
     }
 
-    /// Replaces the content of a Secret that the operator made.
+    /// Writes `data` to a Secret that the operator has created. Fails for any other Secret.
     async fn change(&self, name: &str, data: &SecretData) -> Result<(), Error> {
         if !self.is_ours(name).await? {
             return Err(Error::Foreign {
@@ -424,7 +471,8 @@ impl SecretReconciler<'_> {
     }
 }
 
-/// Sets these keys and metadata in a Secret, and removes other keys. Returns the result.
+/// Sets `data` and `metadata` in a Secret, and removes the keys in `removed`. Returns the updated
+/// Secret.
 pub(super) async fn patch(
     api: &Api<Secret>,
     name: &str,
@@ -437,6 +485,7 @@ pub(super) async fn patch(
         values[*key] = json!(null);
     }
     let patch = Patch::Merge(json!({"metadata": metadata, "data": values}));
+
     let params = PatchParams {
         field_manager: Some(FIELD_MANAGER.to_owned()),
         ..PatchParams::default()
@@ -451,12 +500,15 @@ pub(super) async fn patch(
 
 /// The content of a Secret, if it exists.
 pub(super) async fn read(api: &Api<Secret>, name: &str) -> Result<Option<SecretData>, Error> {
-    let found = api.get_opt(name).await;
-    let found = found.during(|| format!("read Secret {name}"))?;
-    Ok(found.as_ref().map(contents))
+    let secret = api
+        .get_opt(name)
+        .await
+        .during(|| format!("read Secret {name}"))?;
+    Ok(secret.as_ref().map(contents))
 }
 
-/// Makes a Secret, and returns its content. One that exists stays as it is.
+/// Creates a Secret, and returns its content. If it already exists, it is left unchanged, and the
+/// existing content is returned.
 pub(super) async fn create(
     api: &Api<Secret>,
     metadata: ObjectMeta,
@@ -470,27 +522,28 @@ pub(super) async fn create(
         data: Some(bytes(&data)),
         ..Secret::default()
     };
+
     let params = PostParams {
         field_manager: Some(FIELD_MANAGER.to_owned()),
         ..PostParams::default()
     };
     match api.create(&params, &secret).await {
         Ok(_) => {
-            tracing::info!(namespace = api.namespace(), name, "made a Secret");
+            tracing::info!(namespace = api.namespace(), name, "created a Secret");
             Ok(data)
         }
-        // Somebody else was faster.
+        // Somebody else has created it in the meantime.
         Err(error) if is_conflict(&error) => Ok(read(api, &name).await?.unwrap_or_default()),
-        Err(error) => Err(error).during(|| format!("make Secret {name}")),
+        Err(error) => Err(error).during(|| format!("create Secret {name}")),
     }
 }
 
-/// Types of Secrets.
+/// The type of a Secret with a username and a password.
 pub(super) const BASIC: &str = "kubernetes.io/basic-auth";
 const TLS: &str = "kubernetes.io/tls";
 const OPAQUE: &str = "Opaque";
 
-/// New random bytes.
+/// Returns random bytes for a new password.
 pub(super) fn random() -> Result<[u8; security::RANDOM_BYTES], Error> {
     let mut bytes = [0; security::RANDOM_BYTES];
     match getrandom::fill(&mut bytes) {

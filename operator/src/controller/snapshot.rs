@@ -11,7 +11,8 @@ use flate2::read::ZlibDecoder;
 use flate2::write::ZlibEncoder;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ContainerState, ContainerStatus, PersistentVolumeClaim, Pod, Service, ServiceAccount,
+    ConfigMap, ContainerState, ContainerStatus, PersistentVolumeClaim, Pod, PodStatus, Service,
+    ServiceAccount,
 };
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -43,10 +44,10 @@ use super::volumes::FILE_SYSTEM_RESIZE_PENDING;
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
-/// What was read, as decisions need it.
+/// The state of a cluster's objects, in the form that planning needs.
 pub(crate) struct ClusterSnapshot {
     pub(super) observed: ObservedCluster,
-    /// The way to the cluster's servers.
+    /// The admin client for the cluster's servers.
     pub(super) servers: Arc<dyn ClusterAdmin>,
     pub(super) service_accounts: OwnedKubeObjects,
     pub(super) config_maps: OwnedKubeObjects,
@@ -61,11 +62,12 @@ pub(crate) struct ClusterSnapshot {
 /// Objects of one kind that belong to exactly this RocketCluster, by name.
 pub(super) type OwnedKubeObjects = BTreeMap<String, ObjectMeta>;
 
-/// A pod may be without a node for this long before it counts as failing, because a new node may
-/// appear.
+/// A pod may stay unscheduled for this long before it is reported as failing, because a new node
+/// may still appear.
 const UNSCHEDULABLE_AFTER_SECONDS: i64 = 30;
 
-/// How long a kubelet gets to grow a mounted file system. It looks at each pod about once a minute.
+/// How long a kubelet is given to expand a mounted file system. It checks each pod about once a
+/// minute.
 const ONLINE_RESIZE_SECONDS: i64 = 300;
 
 /// The objects of a cluster as they were read.
@@ -84,10 +86,11 @@ pub(super) struct LiveKubeObjects {
     topic_placements: Option<String>,
 }
 
-/// The same in a tenth of the memory, for clusters that nobody changes.
+/// A [`LiveKubeObjects`] in a tenth of the memory, which is cached while the cluster does not
+/// change.
 #[derive(Clone)]
 pub(crate) struct CompressedClusterSnapshot {
-    /// JSON in zlib's format.
+    /// The objects as zlib-compressed JSON.
     objects: Arc<[u8]>,
     servers: Arc<dyn ClusterAdmin>,
     pub(super) events: BTreeMap<String, String>,
@@ -102,14 +105,14 @@ impl CompressedClusterSnapshot {
         }
     }
 
-    /// `None` if it cannot be read, which leads to a new read of the objects.
+    /// Restores the snapshot. Returns `None` if that fails, so that the objects are read again.
     pub(super) fn unpack(&self, cluster: &ValidatedClusterSpec) -> Option<ClusterSnapshot> {
-        // serde_json reads a string several times as fast as a stream.
+        // serde_json parses a string several times as fast as a stream.
         let json = read_to_string(ZlibDecoder::new(&*self.objects)).ok()?;
-        let read: LiveKubeObjects = serde_json::from_str(&json).ok()?;
-        let mut seen = read.into_snapshot(cluster, &self.servers);
-        seen.observed.events.clone_from(&self.events);
-        Some(seen)
+        let objects: LiveKubeObjects = serde_json::from_str(&json).ok()?;
+        let mut snapshot = objects.into_snapshot(cluster, &self.servers);
+        snapshot.observed.events.clone_from(&self.events);
+        Some(snapshot)
     }
 }
 
@@ -119,8 +122,10 @@ pub(super) async fn read(
     cluster: &ValidatedClusterSpec,
 ) -> Result<LiveKubeObjects, Error> {
     let managed = selector(cluster);
-    // A claim begins with the labels of a selector, and the topics' record has only this one.
-    let of_cluster = ListParams::default().labels(&format!("{LABEL_CLUSTER}={}", cluster.name));
+    // New claims have only the labels of their StatefulSet's selector, and the metadata record has
+    // only the cluster label, so these two are listed without the managed-by label.
+    let by_cluster = ListParams::default().labels(&format!("{LABEL_CLUSTER}={}", cluster.name));
+
     let (
         service_accounts,
         mut config_maps,
@@ -134,7 +139,7 @@ pub(super) async fn read(
         mut claims,
     ) = futures::try_join!(
         metadata::<ServiceAccount>(context, cluster),
-        list::<ConfigMap>(context, cluster, &of_cluster),
+        list::<ConfigMap>(context, cluster, &by_cluster),
         metadata::<PodDisruptionBudget>(context, cluster),
         metadata::<NetworkPolicy>(context, cluster),
         list::<Service>(context, cluster, &managed),
@@ -142,9 +147,12 @@ pub(super) async fn read(
         list::<Deployment>(context, cluster, &managed),
         metadata::<Ingress>(context, cluster),
         list::<Pod>(context, cluster, &managed),
-        list::<PersistentVolumeClaim>(context, cluster, &of_cluster),
+        list::<PersistentVolumeClaim>(context, cluster, &by_cluster),
     )?;
+
     add_unlabeled_claims(context, cluster, &stateful_sets, &pods, &mut claims).await?;
+
+    // The metadata record is read here, but it is not one of the managed ConfigMaps.
     let record = config_maps
         .iter()
         .find(|map| map.name_any() == names::metadata_record(&cluster.name));
@@ -154,6 +162,7 @@ pub(super) async fn read(
             .get(LABEL_MANAGED_BY)
             .is_some_and(|by| by == MANAGED_BY)
     });
+
     context.zones.label(&context.client, &mut pods).await;
     Ok(LiveKubeObjects {
         service_accounts,
@@ -170,7 +179,7 @@ pub(super) async fn read(
     })
 }
 
-/// Adds the claims that a person has made for the servers, and that have not got our label yet.
+/// Adds the claims that a user has created for the servers, and that do not have our label yet.
 async fn add_unlabeled_claims(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
@@ -180,11 +189,13 @@ async fn add_unlabeled_claims(
 ) -> Result<(), Error> {
     let api: Api<PersistentVolumeClaim> =
         Api::namespaced(context.client.clone(), &cluster.namespace);
-    let listed = BTreeSet::from_iter(claims.iter().map(ResourceExt::name_any));
-    let servers = pods
+    let listed_names = BTreeSet::from_iter(claims.iter().map(ResourceExt::name_any));
+
+    let existing_pods = pods
         .iter()
-        .filter(|pod| pod.labels().contains_key(LABEL_POD_NAME));
-    let wanted = sets.iter().flat_map(|set| {
+        .filter(|pod| pod.labels().contains_key(LABEL_POD_NAME))
+        .map(ResourceExt::name_any);
+    let expected_pods = sets.iter().flat_map(|set| {
         let replicas = set
             .spec
             .as_ref()
@@ -193,39 +204,47 @@ async fn add_unlabeled_claims(
         (0..replicas.min(MAX_REPLICAS_PER_GROUP))
             .map(|ordinal| format!("{}-{ordinal}", set.name_any()))
     });
-    let pods = servers.map(ResourceExt::name_any).chain(wanted);
-    let names = pods.map(|pod| format!("{CLAIM}-{pod}"));
-    for name in BTreeSet::from_iter(names).difference(&listed) {
+    let expected_names: BTreeSet<String> = existing_pods
+        .chain(expected_pods)
+        .map(|pod| format!("{CLAIM}-{pod}"))
+        .collect();
+
+    for name in expected_names.difference(&listed_names) {
         claims.extend(api.get_opt(name).await.during(|| format!("read {name}"))?);
     }
     Ok(())
 }
 
-/// A claim with the name of its pod.
+/// Returns the name of the pod to which a claim belongs, and the observed state of the claim.
 fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String, ObservedClaim)> {
-    let name = claim.name_any();
-    let name = name.strip_prefix(CLAIM)?.strip_prefix('-')?;
-    let pod = pods.iter().find(|pod| pod.name_any() == name);
+    let claim_name = claim.name_any();
+    let pod_name = claim_name.strip_prefix(CLAIM)?.strip_prefix('-')?;
+    let pod = pods.iter().find(|pod| pod.name_any() == pod_name);
+
     let mut conditions = claim
         .status
         .iter()
         .flat_map(|s| s.conditions.iter().flatten());
-    let pending = conditions.find(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
-    // A pod that was created later has mounted the grown volume, so another restart cannot help.
-    let needs_remount = pending
+    let pending_resize = conditions.find(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
+    // A pod that was created after the resize has already mounted the expanded volume, so another
+    // restart cannot help.
+    let needs_remount = pending_resize
         .and_then(|condition| condition.last_transition_time.as_ref())
         .zip(pod.and_then(|pod| pod.metadata.creation_timestamp.as_ref()))
         .is_some_and(|(since, created)| {
-            let waited = super::status::now().0.as_second() - since.0.as_second();
-            created <= since && waited >= ONLINE_RESIZE_SECONDS
+            let waited_seconds = super::status::now().0.as_second() - since.0.as_second();
+            created <= since && waited_seconds >= ONLINE_RESIZE_SECONDS
         });
-    // A volume that is large enough keeps its old request.
+
+    // A volume that is already large enough keeps its old request, so the larger value is its size.
     let capacity = claim
         .status
         .as_ref()
         .and_then(|s| s.capacity.as_ref()?.get("storage"));
-    let sizes = requested_size(claim).into_iter();
-    let sizes = sizes.chain(capacity.map(|size| size.0.clone()));
+    let sizes = requested_size(claim)
+        .into_iter()
+        .chain(capacity.map(|size| size.0.clone()));
+
     let observed = ObservedClaim {
         metadata: claim.metadata.clone(),
         size: sizes.max_by_key(|size| size_bytes(size))?,
@@ -239,7 +258,7 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
             .as_ref()
             .and_then(|spec| spec.storage_class_name.clone()),
     };
-    Some((name.to_owned(), observed))
+    Some((pod_name.to_owned(), observed))
 }
 
 fn retain_owned<K: Resource>(cluster: &ValidatedClusterSpec, mut objects: Vec<K>) -> Vec<K> {
@@ -247,7 +266,8 @@ fn retain_owned<K: Resource>(cluster: &ValidatedClusterSpec, mut objects: Vec<K>
     objects
 }
 
-fn children<K: Resource>(objects: &[K]) -> OwnedKubeObjects {
+/// Returns the metadata of `objects`, by name.
+fn metadata_by_name<K: Resource>(objects: &[K]) -> OwnedKubeObjects {
     objects
         .iter()
         .map(|object| (object.name_any(), object.meta().clone()))
@@ -255,13 +275,14 @@ fn children<K: Resource>(objects: &[K]) -> OwnedKubeObjects {
 }
 
 impl LiveKubeObjects {
+    /// Serializes and compresses the objects for a [`CompressedClusterSnapshot`].
     pub(super) fn pack(&self) -> Option<Arc<[u8]>> {
         let mut packed = ZlibEncoder::new(Vec::new(), Compression::fast());
         packed.write_all(&serde_json::to_vec(self).ok()?).ok()?;
         packed.finish().ok().map(Arc::from)
     }
 
-    /// What decisions need of the objects. The reports of the cluster's servers are still missing.
+    /// Converts the objects to a snapshot, which does not have the servers' reports yet.
     pub(super) fn into_snapshot(
         self,
         cluster: &ValidatedClusterSpec,
@@ -272,10 +293,11 @@ impl LiveKubeObjects {
             .iter()
             .filter_map(|service| Some((service.name_any(), cluster_ip(service)?)))
             .collect();
-        let config_maps = children(&self.config_maps);
+        let config_maps = metadata_by_name(&self.config_maps);
         let sets = self.stateful_sets.iter().map(|set| &set.metadata);
         let records = StatefulSetRecord::read_all(sets.chain(config_maps.values()));
         let pods = &self.pods;
+
         let mut observed = ObservedCluster {
             sources: BTreeMap::new(),
             now: super::status::now().0,
@@ -316,18 +338,20 @@ impl LiveKubeObjects {
             // Events are read later, and only for missing pods.
             events: BTreeMap::new(),
         };
-        // Consumers outside still read from a group that leaves.
-        let all = with_existing_brokers(cluster, &observed);
-        observed.listeners = listeners::addresses(&all, &observed, services);
+
+        // External consumers still read from a group that is being removed.
+        let full_cluster = with_existing_brokers(cluster, &observed);
+        observed.listeners = listeners::addresses(&full_cluster, &observed, services);
+
         ClusterSnapshot {
             servers: Arc::clone(servers),
             service_accounts: self.service_accounts,
             config_maps,
             pod_disruption_budgets: self.pod_disruption_budgets,
             network_policies: self.network_policies,
-            services: children(services),
-            stateful_sets: children(&observed.stateful_sets),
-            deployments: children(&self.deployments),
+            services: metadata_by_name(services),
+            stateful_sets: metadata_by_name(&observed.stateful_sets),
+            deployments: metadata_by_name(&self.deployments),
             ingresses: self.ingresses,
             observed,
         }
@@ -341,6 +365,7 @@ fn selector(cluster: &ValidatedClusterSpec) -> ListParams {
     ))
 }
 
+/// Lists the objects of one kind that match `selector`, without their `managedFields`.
 async fn list<K>(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
@@ -353,15 +378,16 @@ where
         + Debug,
 {
     let api: Api<K> = Api::namespaced(context.client.clone(), &cluster.namespace);
-    let found = api
+    let response = api
         .list(selector)
         .await
         .during(|| format!("list {}", K::plural(&())))?;
-    let mut items = found.items;
+    let mut items = response.items;
     items.iter_mut().for_each(strip_managed_fields);
     Ok(items)
 }
 
+/// Lists the metadata of the cluster's own objects of one kind.
 async fn metadata<K>(
     context: &ReconcileContext,
     cluster: &ValidatedClusterSpec,
@@ -373,13 +399,15 @@ where
         + Debug,
 {
     let api: Api<K> = Api::namespaced(context.client.clone(), &cluster.namespace);
-    let found = api
+    let response = api
         .list_metadata(&selector(cluster))
         .await
         .during(|| format!("list {}", K::plural(&())))?;
-    let items = found.items.into_iter();
-    let ours = items.filter(|o| is_owned(cluster, &o.metadata));
-    Ok(ours
+
+    Ok(response
+        .items
+        .into_iter()
+        .filter(|object| is_owned(cluster, &object.metadata))
         .map(|mut object| {
             strip_managed_fields(&mut object);
             (object.name_any(), object.metadata)
@@ -388,18 +416,18 @@ where
 }
 
 /// Whether an object belongs to this RocketCluster, and not to an earlier one with the same name
-/// that is still being deleted. Objects of an earlier one that was deleted with `--cascade=orphan`
-/// have no owner; they get this one.
+/// that is still being deleted. The objects of an earlier cluster that was deleted with
+/// `--cascade=orphan` have no owner, and are adopted.
 fn is_owned(cluster: &ValidatedClusterSpec, meta: &ObjectMeta) -> bool {
     let Some(uid) = &cluster.uid else { return true };
     let owners = meta.owner_references.as_deref().unwrap_or_default();
     owners.is_empty() || owners.iter().any(|owner| owner.uid == *uid)
 }
 
+/// Whether a pod belongs to one of `sets`, or has no owner.
 fn belongs_to(pod: &Pod, sets: &[StatefulSet]) -> bool {
     let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
-    // A StatefulSet that is made again has no pods for a moment, and then adopts those of its
-    // predecessor.
+    // A recreated StatefulSet has no pods for a moment, and then adopts those of its predecessor.
     owners.is_empty()
         || owners.iter().any(|owner| {
             sets.iter()
@@ -461,7 +489,7 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
 
 fn observed_console(deployment: &Deployment, pods: &[Pod]) -> ObservedConsole {
     let status = deployment.status.as_ref();
-    let refused = || {
+    let creation_failure = || {
         let mut conditions = status?.conditions.iter().flatten();
         let failure = conditions.find(|c| c.type_ == "ReplicaFailure" && c.status == "True")?;
         Some(with_message(
@@ -469,20 +497,22 @@ fn observed_console(deployment: &Deployment, pods: &[Pod]) -> ObservedConsole {
             failure.message.clone(),
         ))
     };
+
     let component = |pod: &Pod| pod.labels().get(LABEL_COMPONENT).cloned();
-    let own = pods
+    let console_pods = pods
         .iter()
         .filter(|pod| component(pod).as_deref() == Some(ClusterComponent::Console.as_str()));
-    let mut troubles = own
+    let mut pod_failures = console_pods
         .filter(|pod| pod.metadata.deletion_timestamp.is_none())
         .filter_map(failure_reason);
+
     ObservedConsole {
         available: status.and_then(|status| status.available_replicas) > Some(0),
         is_rolling: status.is_none_or(|status| {
             status.observed_generation < deployment.metadata.generation
                 || status.updated_replicas < status.replicas
         }),
-        trouble: troubles.next().or_else(refused),
+        trouble: pod_failures.next().or_else(creation_failure),
     }
 }
 
@@ -500,58 +530,81 @@ fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a k8s_openapi::api::core:
         .find(|c| c.type_ == kind)
 }
 
-/// Reasons of Kubernetes for a container that will start by itself. With any other reason somebody
-/// has to help.
+/// The reasons for which Kubernetes reports a waiting container that will start by itself. Any
+/// other reason needs intervention.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
+/// Returns why a pod is failing, or `None` if it is running, starting or stopping normally.
 pub(super) fn failure_reason(pod: &Pod) -> Option<String> {
     if let Some(due) = &pod.metadata.deletion_timestamp {
         return stuck_terminating_reason(pod, due);
     }
     let status = pod.status.as_ref()?;
-    // The pod was evicted, or its node refused it.
+
+    // The pod was evicted, or its node rejected it.
     if status.phase.as_deref() == Some("Failed") {
         let reason = status.reason.clone().unwrap_or_else(|| "Failed".to_owned());
         return Some(with_message(reason, status.message.clone()));
     }
-    let of_init = status.init_container_statuses.iter().flatten();
-    let waiting = of_init
-        .chain(status.container_statuses.iter().flatten())
+
+    waiting_container_reason(status)
+        .or_else(|| crash_loop_reason(status))
+        .or_else(|| unschedulable_reason(pod))
+}
+
+/// Returns why a container is waiting, unless it will start by itself.
+fn waiting_container_reason(status: &PodStatus) -> Option<String> {
+    let init_containers = status.init_container_statuses.iter().flatten();
+    let main_containers = status.container_statuses.iter().flatten();
+    init_containers
+        .chain(main_containers)
         .find_map(|container| {
             let waiting = container.state.as_ref()?.waiting.as_ref()?;
             let reason = waiting.reason.clone()?;
-            (!STARTING_REASONS.contains(&reason.as_str())).then_some((container, waiting, reason))
-        });
-    if let Some((container, waiting, reason)) = waiting {
-        // The last output of the process is more useful than the message of Kubernetes about its
-        // next attempt.
-        let message = termination_message(container).or_else(|| waiting.message.clone());
-        return Some(with_message(reason, message));
-    }
-    // Between two attempts, the kubelet may show the last failure for long instead of its pause.
+            if STARTING_REASONS.contains(&reason.as_str()) {
+                return None;
+            }
+
+            // The last output of the process is more useful than Kubernetes' message about the next
+            // attempt.
+            let message = termination_message(container).or_else(|| waiting.message.clone());
+            Some(with_message(reason, message))
+        })
+}
+
+/// Detects a crash loop that the kubelet does not report as such. Between two attempts, it may show
+/// the last failure for a long time instead of the backoff.
+fn crash_loop_reason(status: &PodStatus) -> Option<String> {
     let has_failed = |state: &Option<ContainerState>| {
         let end = state.as_ref().and_then(|state| state.terminated.as_ref());
         end.is_some_and(|end| end.exit_code != 0 && end.reason.as_deref() != Some("Unknown"))
     };
-    let mut containers = status.container_statuses.iter().flatten();
-    if let Some(container) = containers.find(|c| has_failed(&c.state) && has_failed(&c.last_state))
-    {
-        return Some(with_message(
-            "CrashLoopBackOff".to_owned(),
-            termination_message(container),
-        ));
-    }
+    let container = status
+        .container_statuses
+        .iter()
+        .flatten()
+        .find(|c| has_failed(&c.state) && has_failed(&c.last_state))?;
+    Some(with_message(
+        "CrashLoopBackOff".to_owned(),
+        termination_message(container),
+    ))
+}
+
+/// Returns why a pod has no node, once that has lasted for [`UNSCHEDULABLE_AFTER_SECONDS`].
+fn unschedulable_reason(pod: &Pod) -> Option<String> {
     let scheduled = condition(pod, "PodScheduled")?;
-    let since = scheduled.last_transition_time.as_ref().map_or(0, |time| {
+    let elapsed_seconds = scheduled.last_transition_time.as_ref().map_or(0, |time| {
         super::status::now().0.as_second() - time.0.as_second()
     });
-    (scheduled.status == "False" && since >= UNSCHEDULABLE_AFTER_SECONDS).then(|| {
-        let reason = scheduled.reason.clone();
-        with_message(
-            reason.unwrap_or_else(|| "Unschedulable".to_owned()),
-            scheduled.message.clone(),
-        )
-    })
+    if scheduled.status != "False" || elapsed_seconds < UNSCHEDULABLE_AFTER_SECONDS {
+        return None;
+    }
+
+    let reason = scheduled
+        .reason
+        .clone()
+        .unwrap_or_else(|| "Unschedulable".to_owned());
+    Some(with_message(reason, scheduled.message.clone()))
 }
 
 fn with_message(reason: String, message: Option<String>) -> String {
@@ -561,41 +614,46 @@ fn with_message(reason: String, message: Option<String>) -> String {
     }
 }
 
-/// Normally a node confirms shortly after the deadline that a pod has stopped. A lost node never
-/// does, and Kubernetes then waits for a person to confirm it.
+/// A terminating pod is reported as stuck this long after its deletion deadline. A healthy node
+/// confirms shortly after the deadline that the pod has stopped. A lost node never does, and
+/// Kubernetes then waits for a person to confirm it.
 const GONE_AFTER_SECONDS: i64 = 30;
 
-fn stuck_terminating_reason(pod: &Pod, due: &Time) -> Option<String> {
-    let late = super::status::now().0.as_second() - due.0.as_second();
-    if late < GONE_AFTER_SECONDS {
+/// Returns why a terminating pod still exists well after its deletion `deadline`.
+fn stuck_terminating_reason(pod: &Pod, deadline: &Time) -> Option<String> {
+    let overdue_seconds = super::status::now().0.as_second() - deadline.0.as_second();
+    if overdue_seconds < GONE_AFTER_SECONDS {
         return None;
     }
-    if let Some(held_by) = pod.finalizers().first() {
+
+    if let Some(finalizer) = pod.finalizers().first() {
         return Some(format!(
-            "it has stopped, and the finalizer {held_by} holds it"
+            "it has stopped, but the finalizer {finalizer} blocks its deletion"
         ));
     }
+
     let node = pod
         .spec
         .as_ref()
         .and_then(|spec| spec.node_name.clone())
         .unwrap_or_default();
     Some(format!(
-        "node {node} does not confirm that it has stopped; if the node is gone for good, `kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute` lets it go"
+        "node {node} does not confirm that it has stopped; if the node is gone for good, `kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute` releases the pod"
     ))
 }
 
-/// Longest last line of a process in a message.
+/// Maximum number of characters of a process's last line that a message quotes.
 const MAX_TERMINATION_MESSAGE: usize = 500;
 
 /// The last line that a process wrote before it failed.
 fn termination_message(container: &ContainerStatus) -> Option<String> {
-    let ended = container.last_state.as_ref()?.terminated.as_ref()?;
-    // The process had no time for a last word.
-    if ended.reason.as_deref() == Some("OOMKilled") {
+    let termination = container.last_state.as_ref()?.terminated.as_ref()?;
+    // The process was killed before it could write anything.
+    if termination.reason.as_deref() == Some("OOMKilled") {
         return Some("OOMKilled: it needed more memory than its limit".to_owned());
     }
-    let line = ended
+
+    let line = termination
         .message
         .as_ref()?
         .lines()

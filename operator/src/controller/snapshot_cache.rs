@@ -1,8 +1,8 @@
-//! Remembers what was read last of each cluster, so that an unchanged cluster costs no requests.
+//! Caches the last snapshot of each cluster, so that an unchanged cluster costs no API requests.
 //!
-//! Watches report every change of these objects, and [`ClusterSnapshotCache::invalidate`] then
-//! forgets them. A plan that wants to change anything is never based on what is remembered here: it
-//! is made again from a new read.
+//! Watches report every change to a cluster's objects, and [`ClusterSnapshotCache::invalidate`]
+//! then drops its snapshot. A plan that changes anything is never based on a cached snapshot: it is
+//! made again after the objects have been read again.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,29 +14,30 @@ use tokio::time::Instant;
 /// After this time the objects are read again, in case a watch was interrupted when the last object
 /// of a kind was deleted.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1_200);
-/// Limit of remembered clusters. When it is reached, all are forgotten.
+/// Maximum number of cached clusters. When it is reached, the whole cache is cleared.
 const MAX_CLUSTERS: usize = 10_000;
 
 /// Namespace and name.
 type ClusterKey = (String, String);
 
 struct ClusterSnapshotCacheEntry<T> {
-    /// The number of reported changes.
+    /// The number of changes that watches have reported for the cluster.
     changes: u64,
-    seen: Option<(Instant, Arc<T>)>,
+    /// The cached snapshot, and when it was stored.
+    snapshot: Option<(Instant, Arc<T>)>,
 }
 
 impl<T> Default for ClusterSnapshotCacheEntry<T> {
     fn default() -> Self {
         Self {
             changes: 0,
-            seen: None,
+            snapshot: None,
         }
     }
 }
 
 pub(crate) struct ClusterSnapshotCache<T> {
-    /// Without watches nothing is remembered.
+    /// Whether watches are running. Without them nothing is cached.
     watches: AtomicBool,
     clusters: Mutex<HashMap<ClusterKey, ClusterSnapshotCacheEntry<T>>>,
 }
@@ -51,13 +52,13 @@ impl<T> Default for ClusterSnapshotCache<T> {
 }
 
 impl<T: Clone> ClusterSnapshotCache<T> {
-    /// Changes are reported from now on.
+    /// Enables the cache, because watches report changes from now on.
     pub(crate) fn watch_started(&self) {
         self.clear();
         self.watches.store(true, Ordering::Relaxed);
     }
 
-    /// Changes are not reported any more.
+    /// Disables and clears the cache, because changes are no longer reported.
     pub(crate) fn watch_stopped(&self) {
         self.watches.store(false, Ordering::Relaxed);
         self.clear();
@@ -69,7 +70,7 @@ impl<T: Clone> ClusterSnapshotCache<T> {
         }
     }
 
-    /// An object of this cluster has changed.
+    /// Drops the snapshot of a cluster, because one of its objects has changed.
     pub(crate) fn invalidate(&self, namespace: &str, name: &str) {
         if let Ok(mut clusters) = self.clusters.lock() {
             if clusters.len() >= MAX_CLUSTERS {
@@ -78,45 +79,50 @@ impl<T: Clone> ClusterSnapshotCache<T> {
             let key = (namespace.to_owned(), name.to_owned());
             let entry = clusters.entry(key).or_default();
             entry.changes += 1;
-            entry.seen = None;
+            entry.snapshot = None;
         }
     }
 
-    /// What was read last, if nothing has changed since.
+    /// Returns the cached snapshot of a cluster, unless it was invalidated or has expired.
     pub(super) fn get(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
         let clusters = self.clusters.lock().ok()?;
         let entry = clusters.get(&(namespace.to_owned(), name.to_owned()))?;
-        let (at, seen) = entry.seen.as_ref()?;
-        (at.elapsed() < MAX_AGE).then(|| Arc::clone(seen))
+        let (stored_at, snapshot) = entry.snapshot.as_ref()?;
+        (stored_at.elapsed() < MAX_AGE).then(|| Arc::clone(snapshot))
     }
 
-    /// Adds to what was read last, unless something has changed since.
+    /// Modifies the cached snapshot of a cluster with `add`, unless it was invalidated.
     pub(super) fn complete(&self, namespace: &str, name: &str, add: impl FnOnce(&mut T)) {
         if let Ok(mut clusters) = self.clusters.lock()
             && let Some(entry) = clusters.get_mut(&(namespace.to_owned(), name.to_owned()))
-            && let Some((_, known)) = &mut entry.seen
+            && let Some((_, snapshot)) = &mut entry.snapshot
         {
-            add(Arc::make_mut(known));
+            add(Arc::make_mut(snapshot));
         }
     }
 
-    /// The time since the last read, if nothing has changed since.
+    /// Returns the age of the cached snapshot of a cluster, unless it was invalidated.
     pub(super) fn age(&self, namespace: &str, name: &str) -> Option<Duration> {
         let clusters = self.clusters.lock().ok()?;
         let entry = clusters.get(&(namespace.to_owned(), name.to_owned()))?;
-        entry.seen.as_ref().map(|(at, _)| at.elapsed())
+        entry
+            .snapshot
+            .as_ref()
+            .map(|(stored_at, _)| stored_at.elapsed())
     }
 
-    /// Call this before reading. The result belongs to [`Self::insert`].
+    /// Returns the number of changes reported for a cluster, or `None` without watches. Call this
+    /// before reading the objects, and pass the result to [`Self::insert`].
     pub(super) fn change_count(&self, namespace: &str, name: &str) -> Option<u64> {
         let mut clusters = self.clusters.lock().ok()?;
         let key = (namespace.to_owned(), name.to_owned());
-        let watches = self.watches.load(Ordering::Relaxed);
-        watches.then(|| clusters.entry(key).or_default().changes)
+        let has_watches = self.watches.load(Ordering::Relaxed);
+        has_watches.then(|| clusters.entry(key).or_default().changes)
     }
 
-    /// Remembers what was read, unless something has changed meanwhile.
-    pub(super) fn insert(&self, namespace: &str, name: &str, changes: Option<u64>, seen: &T) {
+    /// Caches a snapshot, unless an object has changed since [`Self::change_count`] returned
+    /// `changes`.
+    pub(super) fn insert(&self, namespace: &str, name: &str, changes: Option<u64>, snapshot: &T) {
         let Ok(mut clusters) = self.clusters.lock() else {
             return;
         };
@@ -124,7 +130,7 @@ impl<T: Clone> ClusterSnapshotCache<T> {
         if let Some(entry) = clusters.get_mut(&key)
             && Some(entry.changes) == changes
         {
-            entry.seen = Some((Instant::now(), Arc::new(seen.clone())));
+            entry.snapshot = Some((Instant::now(), Arc::new(snapshot.clone())));
         }
     }
 }

@@ -60,20 +60,23 @@ pub(super) async fn write_invalid(
     write(context, cluster, cluster.status.as_ref(), &status).await
 }
 
-/// Writes the status after a failed step; with a plan also everything that is known.
+/// Writes the status after a step has failed. If `progress` has the plan and the observed state,
+/// the rest of the status is updated from them too.
 pub(super) async fn write_failed(
     context: &ReconcileContext,
     cluster: &RocketCluster,
-    seen: Option<(&ReconcilePlan, &ObservedCluster)>,
+    progress: Option<(&ReconcilePlan, &ObservedCluster)>,
     error: &Error,
 ) -> Result<(), Error> {
     let before = cluster.status.as_ref();
     let now = now();
-    let known = seen.map(|(plan, observed)| status::status(plan, observed, before, &now));
+    let planned_status =
+        progress.map(|(plan, observed)| status::status(plan, observed, before, &now));
+
     let generation = cluster.metadata.generation;
     let status = status::failed(
         &context.defaults.tag,
-        known,
+        planned_status,
         generation,
         &status::ReconcileFailure {
             reason: error.reason(),
@@ -83,6 +86,7 @@ pub(super) async fn write_failed(
         before,
         &now,
     );
+
     record_transitions(context, cluster, before, &status).await;
     write(context, cluster, before, &status).await
 }
@@ -101,6 +105,7 @@ pub(super) async fn write_unreadable(
     }
 }
 
+/// Updates the cluster's metrics, and writes its status if it differs from `before`.
 pub(super) async fn write(
     context: &ReconcileContext,
     object: &(impl Resource<DynamicType = ()> + Debug),
@@ -115,11 +120,12 @@ pub(super) async fn write(
     if before == Some(status) {
         return Ok(());
     }
-    let written = patch::<RocketCluster>(context, &namespace, &name, status);
-    written.await.map(drop)
+    patch::<RocketCluster>(context, &namespace, &name, status)
+        .await
+        .map(drop)
 }
 
-/// Writes the status of an object. `None`: the object was deleted meanwhile.
+/// Writes the status of an object. Returns the updated object, or `None` if it has been deleted.
 pub(super) async fn patch<K>(
     context: &ReconcileContext,
     namespace: &str,
@@ -139,6 +145,7 @@ where
         "metadata": {"name": name},
         "status": status,
     });
+
     let params = PatchParams::apply(FIELD_MANAGER).force();
     match api.patch_status(name, &params, &Patch::Apply(patch)).await {
         Ok(written) => Ok(Some(written)),
@@ -165,6 +172,7 @@ async fn record_transitions(
             .record_event(&reference(cluster), type_, "MasterElected", "Elect", &note)
             .await;
     }
+
     for condition in &after.conditions {
         let old = before.and_then(|status| {
             status
@@ -172,20 +180,7 @@ async fn record_transitions(
                 .iter()
                 .find(|c| c.type_ == condition.type_)
         });
-        let turned = old.map(|c| &c.status) != Some(&condition.status);
-        let (type_, tell) = match condition.type_.as_str() {
-            READY if condition.status == "True" => (EventType::Normal, turned),
-            READY if status::is_outage(condition) => {
-                let ran = |old: &Condition| !status::is_outage(old) && old.reason != HIBERNATED;
-                (EventType::Warning, old.is_some_and(ran))
-            }
-            DEGRADED | SECURITY_WARNING if condition.status == "True" => (
-                EventType::Warning,
-                turned || condition_changed(old, condition),
-            ),
-            _ => continue,
-        };
-        if tell {
+        if let Some(type_) = transition_event_type(old, condition) {
             context
                 .record_event(
                     &reference(cluster),
@@ -196,6 +191,24 @@ async fn record_transitions(
                 )
                 .await;
         }
+    }
+}
+
+/// Returns the type of the event to publish when a condition changes from `old` to `new`, or `None`
+/// if that change deserves no event.
+fn transition_event_type(old: Option<&Condition>, new: &Condition) -> Option<EventType> {
+    let has_flipped = old.map(|c| &c.status) != Some(&new.status);
+    match new.type_.as_str() {
+        READY if new.status == "True" => has_flipped.then_some(EventType::Normal),
+        READY if status::is_outage(new) => {
+            let was_running =
+                old.is_some_and(|old| !status::is_outage(old) && old.reason != HIBERNATED);
+            was_running.then_some(EventType::Warning)
+        }
+        DEGRADED | SECURITY_WARNING if new.status == "True" => {
+            (has_flipped || condition_changed(old, new)).then_some(EventType::Warning)
+        }
+        _ => None,
     }
 }
 

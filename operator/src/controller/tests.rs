@@ -329,7 +329,7 @@ async fn a_pod_that_a_budget_protects_stays_until_its_eviction_is_allowed() {
     assert_eq!(fake.state().worst, 1);
 }
 
-/// Writes something into the pod template of a StatefulSet, as `kubectl` does under its own name.
+/// Edits the pod template of a StatefulSet as `kubectl` does, under its own field manager.
 fn edit_template(fake: &FakeKube, name: &str, fields: Value, edit: impl FnOnce(&mut Value)) {
     fake.edit("statefulsets", name, |set| {
         edit(&mut set["spec"]["template"]);
@@ -496,7 +496,7 @@ async fn single_master_becomes_master_and_slave_without_a_restart() {
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), [""; 0]);
     assert!(fake.get("pods", "demo-broker-0-1").is_some());
-    // Keys that take effect at once were set in the running master.
+    // Dynamic config keys were set in the running master.
     assert_eq!(
         fake.state().values["demo-broker-0-0"]["slaveReadEnable"],
         "true"
@@ -534,7 +534,7 @@ async fn a_master_promises_copies_only_when_there_is_one_and_stops_before_the_la
     let state = fake.state();
     assert_eq!(state.violations, [""; 0]);
     assert_eq!(state.worst_of_group, 1);
-    // The key that only clusters with copies need is set back to its default.
+    // The key that only replicated clusters need is reset to its default.
     assert_eq!(state.values["demo-broker-0-0"]["slaveReadEnable"], "false");
 }
 
@@ -609,8 +609,8 @@ async fn members_come_and_go_one_at_a_time_and_nobody_is_restarted() {
     assert_eq!(
         took,
         [
-            "ChangingMembers: broker-0 takes n3 in: demo-broker-0-3 joins",
-            "ChangingMembers: broker-0 takes n4 in: demo-broker-0-4 joins"
+            "ChangingMembers: broker-0 adds the member n3: demo-broker-0-3 joins",
+            "ChangingMembers: broker-0 adds the member n4: demo-broker-0-4 joins"
         ]
     );
 
@@ -732,7 +732,7 @@ async fn a_key_that_a_broker_does_not_take_is_named() {
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!((truth.as_str(), reason.as_str()), ("True", "ConfigRefused"));
     assert!(
-        message.starts_with("spec.broker.config: demo-broker-0-0 does not take fileReservedTime=90: fileReservedTime=90: an older version takes less"),
+        message.starts_with("spec.broker.config: demo-broker-0-0 has not accepted fileReservedTime=90: fileReservedTime=90: an older version takes less"),
         "{message}"
     );
 }
@@ -759,7 +759,7 @@ async fn a_change_between_kinds_of_logs_changes_nothing() {
         ("True", "ModeChangeRefused")
     );
     assert!(
-        message.contains("make a second cluster and migrate"),
+        message.contains("create a second cluster and migrate"),
         "{message}"
     );
 }
@@ -924,9 +924,9 @@ async fn failures_cost_a_growing_pause_of_their_own() {
     assert_eq!(pause("demo"), seconds(1));
 }
 
-/// Stops the operator at each write in turn, before or after the write took effect, and lets a new
-/// process continue. The result must always be the same; never may two pods of a group restart at
-/// the same time, and none of the forbidden things may happen.
+/// Crashes the operator at each write in turn, before or after the write takes effect, and lets a
+/// new process continue. The result must always be the same, two pods of a group must never restart
+/// at the same time, and no forbidden action may occur.
 ///
 /// Only every `stride`-th write is tested, with different offsets for "before" and "after".
 /// `CRASH_AT_EVERY_WRITE=1` tests all.
@@ -1026,7 +1026,8 @@ async fn may_die_at_any_write(
 
 #[tokio::test]
 async fn a_process_may_die_at_any_write() {
-    // A rolling restart has one pod at a time. While scaling adds a pod, no other may restart.
+    // A rolling restart takes one pod at a time. While scaling adds a pod, no other pod may
+    // restart.
     may_die_at_any_write(
         &[
             json!({"mode": "multi-master", "broker": {"groups": 1}}),
@@ -1070,18 +1071,9 @@ async fn a_process_may_die_at_any_write_while_members_come_and_go() {
 
 /// Users change the spec at any time, the operator crashes or is replaced by another version at any
 /// time, and pods are lost while the cluster is healthy. At the end the cluster must be as
-/// requested, and nothing forbidden may have happened on the way. `SEEDS=n` tests n seeds, `SEED=n`
-/// only one.
+/// requested, and nothing forbidden may have happened on the way.
 async fn any_history_ends_as_asked(specs: &[Value]) {
-    let number = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .and_then(|text| text.parse::<u64>().ok())
-    };
-    let seeds = match number("SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("SEEDS").unwrap_or(1),
-    };
+    let seeds = seeds::selected_seeds(0..1);
     let mut ends = BTreeMap::new();
 
     for seed in seeds {
@@ -1287,10 +1279,10 @@ async fn five_clusters() -> FakeKube {
     fake
 }
 
-/// Lets the operator look at all clusters, `rounds` times.
+/// Reconciles all clusters `rounds` times.
 async fn reconcile_all(fake: &FakeKube, context: &Arc<ReconcileContext>, rounds: usize) {
     for _ in 0..rounds {
-        // The last one is the first to be looked at, so the order does not come from here.
+        // Reconcile in reverse, so that the update order does not stem from this loop.
         for name in SHOPS.iter().rev() {
             reconcile_once(fake, context, name).await.unwrap();
         }
@@ -1358,7 +1350,7 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
     assert_eq!(condition(&fake, "a", "Available").0, "True");
     assert_eq!(condition(&fake, "b", "UpdatePending").1, "WaitsForTurn");
 
-    // The user goes back to the version before.
+    // The user returns to the previous version.
     reconcile_all(&fake, &version(&fake, "1"), 20).await;
     assert_eq!(restarts(&fake), ["a-namesrv-0", "a-namesrv-0"]);
     assert_eq!(tags(&fake), ["1"; 10]);
@@ -1370,7 +1362,7 @@ async fn a_cluster_is_updated_only_when_it_may_and_lets_others_pass() {
     let spec = |updates: Value| json!({"mode": "single-master", "updates": updates});
     fake.user_applies("a", spec(json!({"policy": "Manual"})));
 
-    // A window that is open for an hour, half a day from now.
+    // A maintenance window that opens for an hour, half a day from now.
     let later = status::now().0.as_second() / 3_600 % 24 + 12;
     let window = json!({"start": format!("{:02}:00", later % 24), "duration": "1h"});
     fake.user_applies("b", spec(json!({"maintenanceWindows": [window]})));
@@ -1388,7 +1380,7 @@ async fn a_cluster_is_updated_only_when_it_may_and_lets_others_pass() {
         ["Manual", "OutsideMaintenanceWindow", "Paused"]
     );
 
-    // The user asks for it.
+    // The user requests the update.
     fake.edit("rocketclusters", "a", |o| {
         o["metadata"]["annotations"] = json!({"rocketcluster.io/update-to": "2"})
     });
@@ -1406,7 +1398,8 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
     let waiting = fake.normalized_objects();
     assert_eq!(restarts(&fake), [""; 0]);
 
-    // Manual changes are undone, although this version would build something else.
+    // Manual changes are reverted, even though this operator version would build a different
+    // template.
     let fields = json!({"f:spec": {"f:hostNetwork": {}}});
     edit_template(&fake, "demo-broker-0", fields, |template| {
         template["spec"]["hostNetwork"] = json!(true);
@@ -1426,7 +1419,7 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
         without_managers(waiting)
     );
 
-    // More copies, and keys that running brokers take, restart nothing.
+    // Adding replicas and changing dynamic config keys restarts nothing.
     let config = json!({"fileReservedTime": 48});
     fake.user_applies(
         "demo",
@@ -1444,7 +1437,7 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
     assert_eq!(fake.get("pods", "demo-broker-1-2"), None);
     assert_eq!(restarts(&fake), [""; 0]);
 
-    // Brokers that restart anyway take the new version. The name servers keep theirs.
+    // Brokers that restart anyway get the new version. The name servers keep their version.
     let config = json!({"flushDiskType": "SYNC_FLUSH"});
     fake.user_applies("demo", spec(json!({"config": config})));
     converge(&fake, &context, "demo").await;
@@ -1509,7 +1502,7 @@ async fn deployment_tools_see_when_a_change_is_done_and_when_it_never_will_be() 
     assert_eq!(kstatus(&fake, "demo"), "Failed");
 
     fake.user_applies("demo", dledger(json!({})));
-    // The first look writes the default number of groups, which is another change.
+    // The first reconcile writes the default number of groups, which is another change.
     for _ in 0..2 {
         reconcile_once(&fake, &context, "demo").await.unwrap();
     }
@@ -1542,7 +1535,7 @@ async fn a_planned_roll_keeps_the_cluster_available_and_writes_no_warning() {
         converge(&fake, &context, "demo").await;
         assert_eq!(fake.state().warnings, [""; 0], "{spec}");
 
-        // Without a planned restart, a pod that is away counts.
+        // Outside a planned restart, a missing pod is reported and causes a warning.
         fake.remove("pods", "demo-broker-0-0");
         reconcile_once(&fake, &context, "demo").await.unwrap();
         assert_eq!(condition(&fake, "demo", "Ready").1, "BrokersNotRegistered");
@@ -1604,7 +1597,7 @@ async fn objects_without_an_owner_are_adopted_by_the_next_cluster_of_the_same_na
         }
     }
 
-    // Somebody's copy of one of our objects is not ours.
+    // A copy that somebody made of one of our objects must not be adopted.
     let mut copy = fake.get("configmaps", "demo-namesrv").unwrap();
     copy["metadata"]["name"] = json!("my-copy");
     fake.insert("configmaps", copy);
@@ -1670,7 +1663,7 @@ async fn a_fenced_broker_takes_no_new_messages_until_it_is_released() {
     converge(&fake, &context, "demo").await;
     let permission = |pod: &str| fake.state().values[pod]["brokerPermission"].clone();
     assert_eq!(permission("demo-broker-0-0"), "4");
-    // It hands its leadership over, so the group still takes messages.
+    // The fenced broker hands over its leadership, so the group still accepts messages.
     assert_ne!(
         fake.state().elected["demo-broker-0"].leader.as_deref(),
         Some("n0")
@@ -1712,7 +1705,7 @@ async fn one_pod_is_restarted_on_request() {
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-1-0"]);
 
-    // While a pod is unhealthy, this waits, unless the user wants it at once.
+    // While a pod is unhealthy, the restart waits, unless the user requests it immediately.
     fake.state()
         .lag
         .insert("demo-broker-0-1".to_owned(), 1 << 40);
@@ -1847,7 +1840,7 @@ async fn a_volume_that_others_need_is_kept_and_the_user_hears_why() {
         let told = fake.state().warnings.clone();
         let refusals = told.iter().filter(|t| t.starts_with("RebuildRefused: "));
         assert_eq!(refusals.count(), 1, "{told:?}");
-        // The spec is carried out, so deployment tools do not wait.
+        // The spec has been applied, so deployment tools do not wait.
         assert_ne!(kstatus(&fake, "demo"), "Failed");
         assert_eq!((restarts(&fake), claims(&fake)), (Vec::new(), before));
     }
@@ -1879,7 +1872,7 @@ async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
-    // The new pod has no annotation, so it counts again.
+    // The new pod has no annotation, so it is no longer ignored.
     assert_eq!(restarts(&fake), ["demo-namesrv-0", "demo-broker-0-1"]);
 
     fake.state().silent.clear();
@@ -2030,7 +2023,8 @@ async fn a_file_system_that_grows_only_at_a_mount_gets_one_restart() {
         restarts(&fake)
     };
 
-    // The kubelet may still do it; then a pod that has mounted the grown volume already.
+    // No restart is needed while the kubelet may still resize the file system, or if the pod has
+    // already mounted the grown volume.
     assert_eq!(is_pending(long_ago, &now).await, [""; 0]);
     assert_eq!(
         is_pending("2026-01-02T00:00:00Z", &json!(long_ago)).await,
@@ -2080,8 +2074,9 @@ async fn a_size_that_is_refused_is_named_and_can_be_lowered() {
         ("True", "VolumeNotGrown")
     );
     assert!(
-        message
-            .contains("data-demo-broker-0-0 does not get 2Gi: the storage class does not allow it"),
+        message.contains(
+            "data-demo-broker-0-0 cannot grow to 2Gi: the storage class does not allow it"
+        ),
         "{message}"
     );
     assert_eq!(

@@ -1,5 +1,6 @@
-//! Objects that this operator cannot read, most often because a newer definition has more fields.
-//! It changes nothing for them: a field that it would ignore may ask for a protection.
+//! Handles objects that this operator cannot read, most often because a newer CRD has more fields.
+//! The operator changes nothing for such an object, because a field that it would ignore might ask
+//! for a protection.
 
 use std::borrow::Cow;
 use std::fmt::Debug;
@@ -17,8 +18,9 @@ use super::context::ReconcileContext;
 use super::status::{now, patch};
 use super::warn;
 
-/// Like kube's type of this name, it lets a list or a watch go on after an object that cannot be
-/// read. It also refuses unknown fields of the spec, and keeps spec and status of such an object.
+/// Like kube's type of the same name, this lets a list or a watch continue past an object that
+/// cannot be read. In addition, it rejects unknown fields in the spec, and keeps the spec and
+/// status of such an object.
 #[derive(Clone, Debug)]
 pub struct DeserializeGuard<K>(pub Result<K, UnreadableObject>);
 
@@ -35,7 +37,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for DeserializeGuard<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let object = Value::deserialize(deserializer)?;
         Ok(Self(match from_value_strict(&object) {
-            Ok(read) => Ok(read),
+            Ok(parsed) => Ok(parsed),
             Err(error) => Err(UnreadableObject {
                 error: error.to_string(),
                 metadata: ObjectMeta::deserialize(&object["metadata"]).map_err(D::Error::custom)?,
@@ -81,8 +83,8 @@ impl<K: Resource> Resource for DeserializeGuard<K> {
     }
 }
 
-/// If the object cannot be read, says so in its conditions and returns them. The rest of its status
-/// stays, also what a newer operator has written.
+/// If the object cannot be read, reports that in its conditions and returns them. The rest of its
+/// status is kept, including what a newer operator has written.
 pub(super) async fn report<K>(
     context: &ReconcileContext,
     object: &DeserializeGuard<K>,
@@ -99,6 +101,7 @@ where
         status,
         ..
     } = object.0.as_ref().err()?;
+
     let message = format!(
         "{error}. Nothing is changed for this object: correct it, or upgrade the operator, which has version {}",
         context.defaults.tag
@@ -108,14 +111,16 @@ where
     if conditions == before {
         return Some(conditions);
     }
+
     let namespace = object.namespace().unwrap_or_default();
     let name = object.name_any();
     tracing::warn!(namespace, name, kind = %K::kind(&()), error, "cannot read the resource");
     warn(context, object, NOT_READABLE, &message).await;
+
     let mut status = status.as_object().cloned().unwrap_or_default();
     status.insert("observedGeneration".to_owned(), json!(metadata.generation));
     status.insert("conditions".to_owned(), json!(conditions));
-    // The API server may refuse every write to such an object. The user has the event.
+    // The API server may reject every write to such an object. The user still gets the event.
     if let Err(error) = patch::<K>(context, &namespace, &name, &status).await {
         tracing::warn!(namespace, name, %error, "cannot write the status");
     }

@@ -1,4 +1,4 @@
-//! Asks whether it is a cluster's turn to take over what a new version of the operator changes.
+//! Decides whether it is a cluster's turn to adopt the changes that a new operator version brings.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,12 +18,12 @@ use super::status::{now, write};
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
-/// Returns `None` if the cluster takes the update now, else the update with the reason why it
-/// waits.
+/// Tries to start the update of a cluster. Returns `None` if the cluster takes the update now, and
+/// otherwise the update with the reason why it waits.
 ///
-/// Before a cluster begins, its status says so, and the others see it there. Only one replica of
-/// the operator leads, so a lock in this process is enough for two clusters not to begin at the
-/// same time.
+/// A cluster announces the update in its status before it begins, and the other clusters see it
+/// there. Only one replica of the operator leads, so a lock in this process is enough to keep two
+/// clusters from beginning at the same time.
 pub(super) async fn try_start(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -33,21 +33,23 @@ pub(super) async fn try_start(
     if plan.cluster.paused || plan.held {
         return Ok(Some(update));
     }
-    // It could not finish, and all other clusters would wait for it.
+    // A hibernated cluster could not finish the update, and all other clusters would wait for it.
     if plan.cluster.hibernated {
         update.waits = Some(UpgradeBlocker::hibernated());
         return Ok(Some(update));
     }
-    // An earlier reconcile has begun. A later version may repair that update, unless it needs a
-    // request of its own.
+
+    // An update that an earlier reconcile has begun continues. A later operator version may repair
+    // that update, unless the policy is manual: then that version needs its own request.
     let is_manual = cluster.spec.updates.policy == UpdatePolicy::Manual;
-    if is_updating(cluster)
-        && (!is_manual || status::is_updating_to(cluster.status.as_ref(), &update.to))
-    {
+    let may_continue = !is_manual || status::is_updating_to(cluster.status.as_ref(), &update.to);
+    if is_updating(cluster) && may_continue {
         return Ok(None);
     }
-    let asked = is_forced(cluster, &update);
-    if !asked {
+
+    // A forced update bypasses both the policy and the queue.
+    let is_update_forced = is_forced(cluster, &update);
+    if !is_update_forced {
         let updates = &cluster.spec.updates;
         let is_settled = plan.is_converged() && !plan.cluster.rollout.has_bad_settings;
         update.waits = policy_blocker(updates, &update, is_settled, now().0);
@@ -55,29 +57,32 @@ pub(super) async fn try_start(
             return Ok(Some(update));
         }
     }
+
     let namespace = cluster.namespace().unwrap_or_default();
     let name = cluster.name_any();
     let mut fleet = context.fleet.lock().await;
-    if !asked {
-        let known = fleet
-            .as_ref()
-            .filter(|(at, _)| at.elapsed() < context.fleet_age);
-        if let Some((_, all)) = known {
-            update.waits = queue_blocker(&namespace, &name, all);
+    if !is_update_forced {
+        // A cached list is good enough to keep waiting, but only a fresh one lets the cluster
+        // begin.
+        if let Some((listed_at, cached_entries)) = fleet.as_ref()
+            && listed_at.elapsed() < context.fleet_age
+        {
+            update.waits = queue_blocker(&namespace, &name, cached_entries);
         }
         if update.waits.is_none() {
-            let all = list(context, &update.to).await?;
-            update.waits = queue_blocker(&namespace, &name, &all);
-            *fleet = Some((Instant::now(), all));
+            let entries = list(context, &update.to).await?;
+            update.waits = queue_blocker(&namespace, &name, &entries);
+            *fleet = Some((Instant::now(), entries));
         }
         if update.waits.is_some() {
             return Ok(Some(update));
         }
     }
+
     let previous = cluster.status.as_ref();
     let generation = cluster.metadata.generation;
-    let begins = status::with_update_started(previous, generation, &update.to, &now());
-    write(context, cluster, previous, &begins).await?;
+    let updating_status = status::with_update_started(previous, generation, &update.to, &now());
+    write(context, cluster, previous, &updating_status).await?;
     *fleet = None;
     tracing::info!(
         namespace,
@@ -89,6 +94,7 @@ pub(super) async fn try_start(
     Ok(None)
 }
 
+/// Lists the queue entries of all readable clusters, for an update to `version`.
 async fn list(
     context: &ReconcileContext,
     version: &str,
@@ -102,17 +108,20 @@ async fn list(
             .map(|n| Api::namespaced(context.client.clone(), n))
             .collect()
     };
-    let mut all = Vec::new();
+
+    let mut entries = Vec::new();
     for api in scopes {
-        let found = api.list(&ListParams::default()).await;
-        let found = found.during(|| "list rocketclusters".to_owned())?;
-        let readable = found
+        let clusters = api
+            .list(&ListParams::default())
+            .await
+            .during(|| "list rocketclusters".to_owned())?;
+        let readable = clusters
             .items
             .iter()
             .filter_map(|cluster| cluster.0.as_ref().ok());
-        all.extend(
+        entries.extend(
             readable.filter_map(|cluster| UpgradeQueueEntry::from_cluster(cluster, version)),
         );
     }
-    Ok(all.into())
+    Ok(entries.into())
 }

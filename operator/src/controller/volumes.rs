@@ -1,9 +1,9 @@
-//! Lets volumes grow, updates the metadata of their claims, and replaces lost ones.
+//! Expands volumes, updates the metadata of their claims, and replaces lost volumes.
 //!
-//! The claim templates of a StatefulSet cannot be changed. So the claims are changed first. When
-//! all volumes have the new size, the StatefulSet is deleted without its pods and made again. Every
-//! step can be repeated, and the size in the StatefulSet says whether something is left to do.
-//! Until then, a size that is refused can be lowered.
+//! The claim templates of a StatefulSet are immutable, so the claims are changed first. When all
+//! volumes have the new size, the StatefulSet is deleted without its pods and recreated. Every step
+//! can be repeated, and the size in the StatefulSet shows whether work remains. Until the
+//! StatefulSet is recreated, the user can lower a size that was rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use operator_core::build::{ANNOTATION_RELEASED, CLAIM, ClusterComponent, LABEL_C
 use operator_core::plan::group::ObservedBrokerGroup;
 use operator_core::plan::{
     ClaimUpdate, ObservedCluster, PodRestart, ReconcilePlan, RefusalReason, RejectedSpecChange,
-    VolumeExpansion, desired_pods, requested_size,
+    VolumeExpansion, desired_pods, requested_size, revision_pending_message,
 };
 use operator_core::record::ANNOTATION_RECORD;
 use operator_core::validate::size_bytes;
@@ -29,18 +29,20 @@ use super::reference;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_not_found};
 
-/// Kubernetes needs a moment to release the pods of a deleted StatefulSet.
+/// How often to check whether a deleted StatefulSet is gone. Kubernetes needs a moment to release
+/// its pods.
 const RELEASE_POLL_ATTEMPTS: u32 = 50;
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A pod waits this long before its volume is looked at.
+/// How long the cluster must have waited for a pod before its volume is checked for loss.
 const LOST_AFTER_SECONDS: i64 = 30;
 
 /// The condition of a claim whose volume has grown, but not yet its file system.
 pub(super) const FILE_SYSTEM_RESIZE_PENDING: &str = "FileSystemResizePending";
-/// On a claim: the keys of the labels that it has from `spec.labels`, separated by commas.
+/// The annotation of a claim that lists the keys of its labels from `spec.labels`, separated by
+/// commas.
 const ANNOTATION_LABELS: &str = "rocketcluster.io/labels";
 
-/// What is left to do.
+/// What the expansion of volumes still waits for, and which sizes were rejected.
 #[derive(Default)]
 pub(super) struct VolumeExpansionProgress {
     pub(super) waiting: Option<String>,
@@ -54,43 +56,49 @@ where
     super::api(context, cluster.namespace().as_deref())
 }
 
-/// Gives the claims the labels of the spec, which a claim template cannot get later. Returns why
-/// Kubernetes refuses them, if it does.
+/// Sets the spec's labels on the claims, because they cannot be added to an existing claim
+/// template. Returns the first rejection, if there is one.
 pub(super) async fn label(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     observed: &ObservedCluster,
 ) -> Result<Option<RejectedSpecChange>, Error> {
+    let mut desired_labels = cluster.spec.labels.clone();
+    let keys = Vec::from_iter(desired_labels.keys().map(String::as_str)).join(",");
+    // A claim that a user has created lacks the cluster label.
+    desired_labels.insert(LABEL_CLUSTER.to_owned(), cluster.name_any());
+
     let mut refusal = None;
-    let mut wanted = cluster.spec.labels.clone();
-    let keys = Vec::from_iter(wanted.keys().map(String::as_str)).join(",");
-    // A claim that a person has made lacks it.
-    wanted.insert(LABEL_CLUSTER.to_owned(), cluster.name_any());
     let claims = observed.claims.values().filter(|c| !c.is_terminating());
     for meta in claims.map(|claim| &claim.metadata) {
-        let before = meta
+        let old_keys = meta
             .annotations
-            .iter()
-            .find_map(|all| all.get(ANNOTATION_LABELS));
-        let before = before.map_or("", String::as_str);
-        let has = |(key, value)| meta.labels.as_ref().and_then(|all| all.get(key)) == Some(value);
-        if before == keys && wanted.iter().all(has) {
+            .as_ref()
+            .and_then(|annotations| annotations.get(ANNOTATION_LABELS))
+            .map_or("", String::as_str);
+        let has_label =
+            |(key, value)| meta.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value);
+        if old_keys == keys && desired_labels.iter().all(has_label) {
             continue;
         }
-        let all = before
+
+        // An old key that is no longer desired maps to null, which removes the label.
+        let all_keys = old_keys
             .split_terminator(',')
-            .chain(wanted.keys().map(String::as_str));
-        let labels: BTreeMap<_, _> = all.map(|key| (key, wanted.get(key))).collect();
-        let note = json!({ANNOTATION_LABELS: Some(&keys).filter(|keys| !keys.is_empty())});
-        let patch = json!({"metadata": {"uid": meta.uid, "labels": labels, "annotations": note}});
+            .chain(desired_labels.keys().map(String::as_str));
+        let labels: BTreeMap<_, _> = all_keys.map(|key| (key, desired_labels.get(key))).collect();
+        let annotations = json!({ANNOTATION_LABELS: (!keys.is_empty()).then_some(&keys)});
+        let patch =
+            json!({"metadata": {"uid": meta.uid, "labels": labels, "annotations": annotations}});
+
         let name = meta.name.as_deref().unwrap_or_default();
-        let remedy = "allow this, or change spec.labels";
+        let remedy = "allow this change, or change spec.labels";
         refusal = refusal.or(patch_claim(context, cluster, name, patch, "label", remedy).await?);
     }
     Ok(refusal)
 }
 
-/// Changes the owners and notes of claims. Returns why Kubernetes refuses that, if it does.
+/// Changes the owners and annotations of claims. Returns the first rejection, if there is one.
 pub(super) async fn update_claims(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -106,20 +114,23 @@ pub(super) async fn update_claims(
                 ANNOTATION_RECORD: update.record,
             },
         }});
-        let patched = patch_claim(
+
+        let request = patch_claim(
             context,
             cluster,
             &update.name,
             patch,
             "update",
-            "allow this",
+            "allow this change",
         );
-        refusal = refusal.or(patched.await?);
+        refusal = refusal.or(request.await?);
     }
     Ok(refusal)
 }
 
-/// Sends a merge patch. If the claim has changed meanwhile, the next reconcile decides again.
+/// Sends a merge patch to a claim, and returns the rejection if Kubernetes refuses it. `verb` and
+/// `remedy` go into that message. If the claim has changed in the meantime, the next reconcile
+/// decides again.
 async fn patch_claim(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -133,85 +144,102 @@ async fn patch_claim(
     context
         .snapshots
         .invalidate(&namespace, &cluster.name_any());
+
     let claims = api::<PersistentVolumeClaim>(context, cluster);
-    let patched = match claims
+    let result = match claims
         .patch(name, &PatchParams::default(), &Patch::Merge(patch))
         .await
     {
         Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(()),
-        patched => patched.map(drop),
+        other => other.map(drop),
     };
-    match patched.during(|| format!("{verb} {name}")) {
+
+    match result.during(|| format!("{verb} {name}")) {
         Err(error) if error.is_permanent() => Ok(Some(RejectedSpecChange {
             reason: RefusalReason::ObjectRefused,
             message: format!("{error}. Remedy: {remedy}"),
         })),
-        patched => patched.map(|()| None),
+        other => other.map(|()| None),
     }
 }
 
-/// Lets volumes grow that should be larger.
+/// Expands the volumes that the plan wants larger, and recreates each StatefulSet whose volumes all
+/// have the new size.
 pub(super) async fn expand(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
 ) -> Result<VolumeExpansionProgress, Error> {
-    let mut left = VolumeExpansionProgress::default();
+    let mut progress = VolumeExpansionProgress::default();
     if plan.grow.is_empty() {
-        return Ok(left);
+        return Ok(progress);
     }
-    let of_cluster = format!("{LABEL_CLUSTER}={}", plan.cluster.name);
-    let claims = api::<PersistentVolumeClaim>(context, cluster);
-    let all = claims
-        .list(&ListParams::default().labels(&of_cluster))
-        .await;
-    let all = all.during(|| "list persistentvolumeclaims".to_owned())?;
+
+    let selector = format!("{LABEL_CLUSTER}={}", plan.cluster.name);
+    let claim_api = api::<PersistentVolumeClaim>(context, cluster);
+    let claims = claim_api
+        .list(&ListParams::default().labels(&selector))
+        .await
+        .during(|| "list persistentvolumeclaims".to_owned())?;
+
     for step in &plan.grow {
-        let prefix = format!("{CLAIM}-{}-", step.stateful_set);
-        let is_own = |claim: &&PersistentVolumeClaim| {
-            let name = claim.name_any();
-            let number = name.strip_prefix(&prefix).map(str::parse::<u32>);
-            let mut replaced = step.replaced.iter();
-            let is_bound = claim
-                .spec
-                .as_ref()
-                .is_some_and(|spec| spec.volume_name.is_some());
-            matches!(number, Some(Ok(_)))
-                && is_bound
-                && replaced.all(|pod| name != format!("{CLAIM}-{pod}"))
-        };
         let mut all_grown = true;
-        for claim in all.items.iter().filter(is_own) {
+        for claim in claims
+            .items
+            .iter()
+            .filter(|claim| is_expanded_by(claim, step))
+        {
             let is_mounted = observed
                 .pods
                 .iter()
                 .any(|pod| claim.name_any() == format!("{CLAIM}-{}", pod.name));
-            match expand_claim(&claims, claim, step, is_mounted).await? {
+            match expand_claim(&claim_api, claim, step, is_mounted).await? {
                 VolumeExpansionState::Grown => continue,
-                VolumeExpansionState::Growing(why) => {
-                    left.waiting.get_or_insert(why);
+                VolumeExpansionState::Growing(message) => {
+                    progress.waiting.get_or_insert(message);
                 }
-                VolumeExpansionState::Refused(why) => left.refusals.push(why),
+                VolumeExpansionState::Refused(refusal) => progress.refusals.push(refusal),
             }
             all_grown = false;
         }
         if !all_grown {
             continue;
         }
-        let set = plan.objects.stateful_sets.iter();
-        let mut set = set.filter(|set| set.name_any() == step.stateful_set);
-        if let Some(set) = set.next() {
+
+        let name = &step.stateful_set;
+        let desired_set = plan
+            .objects
+            .stateful_sets
+            .iter()
+            .find(|set| set.name_any() == *name);
+        if let Some(set) = desired_set {
             recreate_stateful_set(context, cluster, set, step).await?;
-            left.waiting.get_or_insert_with(|| {
-                format!(
-                    "Kubernetes has not seen the last change of {}",
-                    step.stateful_set
-                )
-            });
+            progress
+                .waiting
+                .get_or_insert_with(|| revision_pending_message(name));
         }
     }
-    Ok(left)
+    Ok(progress)
+}
+
+/// Whether `step` has to expand this claim: it belongs to the step's StatefulSet, is bound to a
+/// volume, and is not about to be replaced.
+fn is_expanded_by(claim: &PersistentVolumeClaim, step: &VolumeExpansion) -> bool {
+    let name = claim.name_any();
+    let prefix = format!("{CLAIM}-{}-", step.stateful_set);
+    let belongs_to_set = name
+        .strip_prefix(&prefix)
+        .is_some_and(|ordinal| ordinal.parse::<u32>().is_ok());
+    let is_bound = claim
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.volume_name.is_some());
+    let is_replaced = step
+        .replaced
+        .iter()
+        .any(|pod| name == format!("{CLAIM}-{pod}"));
+    belongs_to_set && is_bound && !is_replaced
 }
 
 enum VolumeExpansionState {
@@ -220,6 +248,7 @@ enum VolumeExpansionState {
     Refused(RejectedSpecChange),
 }
 
+/// Requests the new size for a claim if necessary, and returns how far its expansion has got.
 async fn expand_claim(
     api: &Api<PersistentVolumeClaim>,
     claim: &PersistentVolumeClaim,
@@ -227,69 +256,81 @@ async fn expand_claim(
     is_mounted: bool,
 ) -> Result<VolumeExpansionState, Error> {
     let name = claim.name_any();
-    let wanted = size_bytes(&step.to);
+    let desired_bytes = size_bytes(&step.to);
     let status = claim.status.as_ref();
     let capacity = status
         .and_then(|status| status.capacity.as_ref()?.get("storage").cloned())
         .map(|size| size.0);
-    if capacity.as_deref().and_then(size_bytes) >= wanted {
+    if capacity.as_deref().and_then(size_bytes) >= desired_bytes {
         return Ok(VolumeExpansionState::Grown);
     }
-    if requested_size(claim).as_deref().and_then(size_bytes) != wanted {
-        let patch = json!({
-            "metadata": {"uid": claim.uid()},
-            "spec": {"resources": {"requests": {"storage": step.to}}},
-        });
-        let changed = api
-            .patch(&name, &PatchParams::default(), &Patch::Merge(patch))
-            .await;
-        match changed {
-            Ok(_) => {}
-            // The claim was replaced meanwhile.
-            Err(error) if is_not_found(&error) || is_conflict(&error) => {}
-            Err(kube::Error::Api(detail)) if matches!(detail.code, 403 | 422) => {
-                return Ok(VolumeExpansionState::Refused(RejectedSpecChange {
-                    reason: RefusalReason::VolumeNotGrown,
-                    message: format!(
-                        "storage.size: {name} does not get {}: {}; it has {} and stays so until storage.size is one that Kubernetes accepts",
-                        step.to, detail.message, step.from
-                    ),
-                }));
-            }
-            Err(error) => return Err(error).during(|| format!("enlarge {name}")),
-        }
-        return Ok(VolumeExpansionState::Growing(format!(
-            "{name} is growing to {}",
-            step.to
-        )));
+
+    if requested_size(claim).as_deref().and_then(size_bytes) != desired_bytes {
+        return request_size(api, claim, step).await;
     }
+
+    // The volume may already have the size. Its file system then grows when a pod mounts it.
     let conditions = status
-        .into_iter()
-        .flat_map(|status| status.conditions.iter().flatten());
-    let summaries: Vec<(&str, &str)> = conditions
-        .map(|c| (c.type_.as_str(), c.message.as_deref().unwrap_or_default()))
-        .collect();
-    // The volume has the size. Its file system grows when a pod mounts it.
-    if !is_mounted
-        && summaries
-            .iter()
-            .any(|(kind, _)| *kind == FILE_SYSTEM_RESIZE_PENDING)
-    {
+        .and_then(|status| status.conditions.as_deref())
+        .unwrap_or_default();
+    let is_resize_pending = conditions
+        .iter()
+        .any(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
+    if is_resize_pending && !is_mounted {
         return Ok(VolumeExpansionState::Grown);
     }
-    let why = summaries
+
+    let detail = conditions
         .iter()
-        .map(|(_, message)| *message)
-        .find(|m| !m.is_empty());
-    let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-    let has = capacity.as_deref().unwrap_or("less");
+        .filter_map(|c| c.message.as_deref())
+        .find(|message| !message.is_empty())
+        .map(|message| format!(": {message}"))
+        .unwrap_or_default();
+    let current_size = capacity.as_deref().unwrap_or("less");
     Ok(VolumeExpansionState::Growing(format!(
-        "{name} has {has} of {}{why}",
+        "{name} has {current_size} of {}{detail}",
         step.to
     )))
 }
 
-/// Makes a StatefulSet again with other claim templates. Its pods and volumes stay.
+/// Sets the requested size of a claim to that of `step`.
+async fn request_size(
+    api: &Api<PersistentVolumeClaim>,
+    claim: &PersistentVolumeClaim,
+    step: &VolumeExpansion,
+) -> Result<VolumeExpansionState, Error> {
+    let name = claim.name_any();
+    let patch = json!({
+        "metadata": {"uid": claim.uid()},
+        "spec": {"resources": {"requests": {"storage": step.to}}},
+    });
+
+    let result = api
+        .patch(&name, &PatchParams::default(), &Patch::Merge(patch))
+        .await;
+    match result {
+        Ok(_) => {}
+        // The claim was replaced in the meantime.
+        Err(error) if is_not_found(&error) || is_conflict(&error) => {}
+        Err(kube::Error::Api(detail)) if matches!(detail.code, 403 | 422) => {
+            return Ok(VolumeExpansionState::Refused(RejectedSpecChange {
+                reason: RefusalReason::VolumeNotGrown,
+                message: format!(
+                    "storage.size: {name} cannot grow to {}: {}; it stays at {} until storage.size has a value that Kubernetes accepts",
+                    step.to, detail.message, step.from
+                ),
+            }));
+        }
+        Err(error) => return Err(error).during(|| format!("enlarge {name}")),
+    }
+
+    Ok(VolumeExpansionState::Growing(format!(
+        "{name} is growing to {}",
+        step.to
+    )))
+}
+
+/// Recreates a StatefulSet with new claim templates. Its pods and volumes are kept.
 async fn recreate_stateful_set(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -298,6 +339,7 @@ async fn recreate_stateful_set(
 ) -> Result<(), Error> {
     let name = &step.stateful_set;
     let api = api::<StatefulSet>(context, cluster);
+
     let without_pods = DeleteParams {
         preconditions: Some(Preconditions {
             uid: Some(step.uid.clone()),
@@ -308,25 +350,32 @@ async fn recreate_stateful_set(
     match api.delete(name, &without_pods).await {
         Ok(_) => {}
         Err(error) if is_not_found(&error) => {}
-        // Somebody has made it again meanwhile.
+        // Somebody has recreated it in the meantime.
         Err(error) if is_conflict(&error) => return Ok(()),
-        Err(error) => return Err(error).during(|| format!("make StatefulSet {name} again")),
+        Err(error) => return Err(error).during(|| format!("recreate StatefulSet {name}")),
     }
+
+    // Wait until the old StatefulSet is gone.
     for _ in 0..RELEASE_POLL_ATTEMPTS {
-        let there = api.get_metadata_opt(name).await;
-        let there = there.during(|| format!("read StatefulSet {name}"))?;
-        if there.is_none_or(|meta| meta.uid().as_ref() != Some(&step.uid)) {
+        let live_set = api
+            .get_metadata_opt(name)
+            .await
+            .during(|| format!("read StatefulSet {name}"))?;
+        if live_set.is_none_or(|meta| meta.uid().as_ref() != Some(&step.uid)) {
             break;
         }
         tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
     }
+
     let mut set = set.clone();
     if let Some(spec) = &mut set.spec {
         spec.volume_claim_templates = Some(step.claims.clone());
     }
     let params = PatchParams::apply(FIELD_MANAGER).force();
-    let made = api.patch(name, &params, &Patch::Apply(&set)).await;
-    made.during(|| format!("make StatefulSet {name} again"))?;
+    api.patch(name, &params, &Patch::Apply(&set))
+        .await
+        .during(|| format!("recreate StatefulSet {name}"))?;
+
     let (reason, note) = if step.changes_class {
         (
             "StorageClassChanged",
@@ -335,19 +384,19 @@ async fn recreate_stateful_set(
     } else {
         (
             "VolumesGrown",
-            format!("the volumes of {name} have {} now", step.to),
+            format!("the volumes of {name} now have a size of {}", step.to),
         )
     };
     tracing::info!(namespace = cluster.namespace(), note, "new claim template");
-    let about = reference(cluster);
+    let cluster_ref = reference(cluster);
     context
-        .record_event(&about, EventType::Normal, reason, "Grow", &note)
+        .record_event(&cluster_ref, EventType::Normal, reason, "Grow", &note)
         .await;
     Ok(())
 }
 
-/// Replaces the volume of a broker whose disk is gone, if its group has a master that is another
-/// broker. The new broker copies everything from there.
+/// Replaces the volume of each broker whose disk is gone, provided that another broker is the
+/// master of its group. The new broker copies everything from that master.
 pub(super) async fn replace_lost(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -355,70 +404,87 @@ pub(super) async fn replace_lost(
     observed: &ObservedCluster,
 ) -> Result<(), Error> {
     let now = super::status::now().0.as_second();
-    let waits: Vec<&str> = cluster
+    let awaited_pods: Vec<&str> = cluster
         .status
         .iter()
         .flat_map(|status| &status.waiting)
         .filter(|wait| now - wait.since.0.as_second() >= LOST_AFTER_SECONDS)
         .map(|wait| wait.r#for.as_str())
         .collect();
-    for wanted in desired_pods(&plan.cluster) {
-        let pod = observed.pod(&wanted.pod);
-        let is_stuck = waits.contains(&wanted.pod.as_str()) && pod.is_none_or(|p| p.ip.is_none());
-        if wanted.component != ClusterComponent::Broker || !is_stuck {
+
+    for desired in desired_pods(&plan.cluster) {
+        let pod = observed.pod(&desired.pod);
+        let is_stuck =
+            awaited_pods.contains(&desired.pod.as_str()) && pod.is_none_or(|p| p.ip.is_none());
+        if desired.component != ClusterComponent::Broker || !is_stuck {
             continue;
         }
-        let group = ObservedBrokerGroup::observe(&plan.cluster, observed, wanted.group);
-        let has_other_master = group.master.as_ref().is_some_and(|m| {
-            *m != wanted.pod
-                && observed
-                    .pod(m)
-                    .is_some_and(|pod| pod.ready && pod.server.is_some())
+
+        let group = ObservedBrokerGroup::observe(&plan.cluster, observed, desired.group);
+        let has_other_master = group.master.as_ref().is_some_and(|master| {
+            let is_running = observed
+                .pod(master)
+                .is_some_and(|pod| pod.ready && pod.server.is_some());
+            *master != desired.pod && is_running
         });
-        if !has_other_master {
-            continue;
+        if has_other_master {
+            replace_if_lost(context, cluster, &desired.pod, observed).await?;
         }
-        let name = format!("{CLAIM}-{}", wanted.pod);
-        let claims = api::<PersistentVolumeClaim>(context, cluster);
-        let claim = claims.get_opt(&name).await;
-        let Some(claim) = claim.during(|| format!("read {name}"))? else {
-            continue;
-        };
-        let phase = claim
-            .status
-            .as_ref()
-            .and_then(|status| status.phase.as_deref());
-        if phase != Some("Lost") || claim.metadata.deletion_timestamp.is_some() {
-            continue;
-        }
-        remove(&claims, &name, claim.uid()).await?;
-        if let Some(pod) = pod {
-            let pods = api::<Pod>(context, cluster);
-            remove(&pods, &pod.name, Some(pod.uid.clone())).await?;
-        }
-        let note = format!(
-            "the volume of {} is lost: it gets a new one and copies everything from its master",
-            wanted.pod
-        );
-        tracing::warn!(namespace = cluster.namespace(), note, "volume replaced");
-        let about = reference(cluster);
-        context
-            .record_event(
-                &about,
-                EventType::Warning,
-                "VolumeReplaced",
-                "Replace",
-                &note,
-            )
-            .await;
     }
+    Ok(())
+}
+
+/// Deletes a broker's claim and pod if Kubernetes reports that the claim has lost its volume. The
+/// StatefulSet then recreates both.
+async fn replace_if_lost(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    pod_name: &str,
+    observed: &ObservedCluster,
+) -> Result<(), Error> {
+    let name = format!("{CLAIM}-{pod_name}");
+    let claims = api::<PersistentVolumeClaim>(context, cluster);
+    let Some(claim) = claims
+        .get_opt(&name)
+        .await
+        .during(|| format!("read {name}"))?
+    else {
+        return Ok(());
+    };
+    let phase = claim
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    if phase != Some("Lost") || claim.metadata.deletion_timestamp.is_some() {
+        return Ok(());
+    }
+
+    remove(&claims, &name, claim.uid()).await?;
+    if let Some(pod) = observed.pod(pod_name) {
+        let pods = api::<Pod>(context, cluster);
+        remove(&pods, &pod.name, Some(pod.uid.clone())).await?;
+    }
+
+    let note = format!(
+        "the volume of {pod_name} is lost: it gets a new one and copies everything from its master"
+    );
+    tracing::warn!(namespace = cluster.namespace(), note, "volume replaced");
+    context
+        .record_event(
+            &reference(cluster),
+            EventType::Warning,
+            "VolumeReplaced",
+            "Replace",
+            &note,
+        )
+        .await;
     Ok(())
 }
 
 /// Restarts a broker with an empty volume. Returns the reason when Kubernetes refuses that for now.
 ///
-/// Kubernetes keeps a deleted claim until its pod is gone. The pod has the request and goes last,
-/// so after a crash the next reconcile does the rest.
+/// Kubernetes keeps a deleted claim until its pod is gone. The pod carries the rebuild request and
+/// is deleted last, so after a crash the next reconcile finishes the job.
 pub(super) async fn rebuild(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -426,34 +492,38 @@ pub(super) async fn rebuild(
 ) -> Result<Option<String>, Error> {
     let name = format!("{CLAIM}-{}", broker.pod);
     let claims = api::<PersistentVolumeClaim>(context, cluster);
-    let claim = claims.get_opt(&name).await;
-    let claim = claim.during(|| format!("read {name}"))?;
-    // The pod is still the same after the claim was read, so this is its claim, and not that of its
-    // successor.
+    let claim = claims
+        .get_opt(&name)
+        .await
+        .during(|| format!("read {name}"))?;
+
+    // The dry run confirms that the pod is still the same after the claim was read, so the claim
+    // belongs to this pod and not to its successor.
     match apply::remove_pod(context, cluster, broker, PodRemovalMode::Dry).await? {
         PodRemovalOutcome::Done => {}
         PodRemovalOutcome::Replaced => return Ok(None),
         PodRemovalOutcome::Refused(reason) => return Ok(Some(reason)),
     }
+
     if let Some(claim) = claim {
         remove(&claims, &name, claim.uid()).await?;
     }
     apply::restart(context, cluster, broker).await
 }
 
-/// Deletes exactly this object, if it is still there.
+/// Deletes the object with this name and UID, if it still exists.
 pub(super) async fn remove<K>(api: &Api<K>, name: &str, uid: Option<String>) -> Result<(), Error>
 where
     K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
 {
-    let only_this = DeleteParams {
+    let delete_params = DeleteParams {
         preconditions: Some(Preconditions {
             uid,
             resource_version: None,
         }),
         ..DeleteParams::default()
     };
-    match api.delete(name, &only_this).await {
+    match api.delete(name, &delete_params).await {
         Ok(_) => Ok(()),
         Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(()),
         Err(error) => Err(error).during(|| format!("delete {name}")),

@@ -1,7 +1,8 @@
 //! Finds out in which zones pods run.
 //!
-//! Newer versions of Kubernetes copy the zone of a node to its pods. Otherwise the Node is read,
-//! which an operator for some namespaces usually may not do. Then the zone stays unknown.
+//! Newer versions of Kubernetes copy the zone label of a node to its pods. Otherwise the Node is
+//! read. An operator that is restricted to some namespaces usually may not do that, and the zone
+//! then stays unknown.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -11,19 +12,22 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client, ResourceExt as _};
 use operator_core::build::LABEL_ZONE;
 
-/// A Node is read again after this time, also if that was forbidden.
+/// A Node is read again after this time, even if the last read was forbidden.
 const MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The zone of each node that was read lately.
+/// The zone of each node that was read recently.
 #[derive(Default)]
 pub(crate) struct NodeZoneCache(Mutex<HashMap<String, (Instant, Option<String>)>>);
 
 impl NodeZoneCache {
-    /// Gives these copies of pods the label with their zone, if they lack it.
+    /// Adds the zone label to these in-memory copies of pods, if they lack it.
     pub(super) async fn label(&self, client: &Client, pods: &mut [Pod]) {
         for pod in pods {
+            if pod.labels().contains_key(LABEL_ZONE) {
+                continue;
+            }
             let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-            if let Some(node) = node.filter(|_| !pod.labels().contains_key(LABEL_ZONE))
+            if let Some(node) = node
                 && let Some(zone) = self.zone_of(client, node).await
             {
                 pod.labels_mut().insert(LABEL_ZONE.to_owned(), zone);
@@ -32,12 +36,13 @@ impl NodeZoneCache {
     }
 
     async fn zone_of(&self, client: &Client, node: String) -> Option<String> {
-        let known = self.0.lock().ok()?.get(&node).cloned();
-        if let Some((_, zone)) = known.filter(|(read, _)| read.elapsed() < MAX_AGE) {
+        let cached = self.0.lock().ok()?.get(&node).cloned();
+        if let Some((_, zone)) = cached.filter(|(read_at, _)| read_at.elapsed() < MAX_AGE) {
             return zone;
         }
+
         let zone = match Api::<Node>::all(client.clone()).get_metadata(&node).await {
-            Ok(found) => found.labels().get(LABEL_ZONE).cloned(),
+            Ok(metadata) => metadata.labels().get(LABEL_ZONE).cloned(),
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => None,
             // No decision depends on the zone, and the next read tries again.
             Err(error) => {
@@ -45,9 +50,10 @@ impl NodeZoneCache {
                 return None;
             }
         };
-        let mut all = self.0.lock().ok()?;
-        all.retain(|_, (read, _)| read.elapsed() < MAX_AGE);
-        all.insert(node, (Instant::now(), zone.clone()));
+
+        let mut entries = self.0.lock().ok()?;
+        entries.retain(|_, (read_at, _)| read_at.elapsed() < MAX_AGE);
+        entries.insert(node, (Instant::now(), zone.clone()));
         zone
     }
 }

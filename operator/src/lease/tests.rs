@@ -15,7 +15,7 @@ fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
     let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
     let mut watch = LeaderLeaseObserver::default();
-    // The time in the Lease is decades old, but it is not used.
+    // The timestamp in the Lease is decades old, but only the locally observed time matters.
     assert_eq!(
         watch.next(&held_by("other", 1), "me", at(0)),
         LeaderLeaseAction::Wait
@@ -108,7 +108,7 @@ async fn a_leader_that_cannot_renew_stops() {
             lease["spec"]["holderIdentity"] = "thief".into()
         });
         term.cancelled().await;
-        // Like a controller that has not got its first list.
+        // Never finish, like a controller that is still waiting for its initial list.
         std::future::pending::<()>().await;
     };
     let led = elector.lead(CancellationToken::new(), work);

@@ -1,4 +1,4 @@
-//! Continuous backups of the brokers' stores, and clusters that begin with one.
+//! Continuous backups of the brokers' stores, and restoring a new cluster from a backup.
 
 // KubeSchema derives the schema from a copy of each struct inside a function.
 #![expect(unreachable_pub)]
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::duration::{DurationRange, DurationSpec};
 use super::secret_reference::SecretReference;
 
-/// Continuous backups to S3, by a sidecar of each broker.
+/// Continuous backups to S3. A sidecar in each broker pod creates them.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(
     validation = DurationRange::POSITIVE.rule("every"),
@@ -20,37 +20,40 @@ use super::secret_reference::SecretReference;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct BackupSpec {
-    /// Where to save: s3://bucket/directory. Each broker uses the directory NAMESPACE/POD below it.
+    /// The location of the backups, in the form `s3://bucket/directory`. Each broker writes to the
+    /// subdirectory NAMESPACE/POD.
     #[schemars(
         length(max = 512),
         regex(pattern = r"^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$")
     )]
     pub to: String,
-    /// Time between two backups, for example 30s or 5m. The newest messages are not saved for about
-    /// this long.
+    /// The interval between backups, for example 30s or 5m. A new message can remain without a
+    /// backup for about this long.
     #[serde(default = "default_every")]
     pub every: DurationSpec,
-    /// How long old backups are kept, for example 7d. Default: for ever.
+    /// How long old backups are kept, for example 7d. Default: forever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<DurationSpec>,
-    /// A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
-    /// AWS_REGION, AWS_ENDPOINT_URL; and ca.crt for a server with a private CA. Changes need no
-    /// restart. Default: the role of the pods' service account.
+    /// A Secret with the settings for the object store. It can have the keys AWS_ACCESS_KEY_ID,
+    /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, which work like the environment
+    /// variables. If the object store uses a private CA, add the key ca.crt. Changes to the Secret
+    /// take effect without a restart. Default: the role of the pods' service account is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretReference>,
-    /// A broker group in which no member has data is restored from its newest backup. It begins
-    /// empty only if the object store answers that there is none. So the same file serves on the
-    /// first day and after a disaster.
+    /// If true, a broker group in which no broker has data is restored from its newest backup. The
+    /// group starts empty only if the object store confirms that there is no backup. This lets you
+    /// use the same manifest for the first installation and for disaster recovery.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore_when_empty: bool,
-    /// Restore drills: each sidecar restores its newest backup, starts a broker with it, and reads
-    /// from all queues; `drill: {}` is enough. Default: none.
+    /// Enables restore drills, which test the backups. In a drill, each sidecar restores its newest
+    /// backup, starts a temporary broker on it, and reads from all queues. Set `drill: {}` to use
+    /// the default settings. Default: no drills.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub drill: Option<RestoreDrillSpec>,
-    /// Resource requests and limits of the sidecar. It needs up to 256 MiB of memory while it saves
-    /// large logs. Default: requests of 20m and 64Mi, and a memory limit of 512Mi, or 1Gi with
-    /// drills.
+    /// Resource requests and limits of the backup sidecar. The sidecar needs up to 256 MiB of
+    /// memory while it uploads large logs. Default: requests of 20m CPU and 64Mi memory, and a
+    /// memory limit of 512Mi (1Gi with drills).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
 }
@@ -58,71 +61,75 @@ pub struct BackupSpec {
 /// Restore drills on a schedule.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(
-    validation = Rule::new("has(self.volumeSize) || !has(self.storageClassName)").message("storageClassName needs volumeSize"),
+    validation = Rule::new("has(self.volumeSize) || !has(self.storageClassName)").message("storageClassName requires volumeSize"),
     validation = DurationRange::POSITIVE.rule("every"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreDrillSpec {
-    /// Time between two drills. One that has failed is repeated after an hour at the latest.
+    /// The interval between drills. A failed drill is retried within an hour.
     #[serde(default = "default_drill_every")]
     pub every: DurationSpec,
-    /// Size of an ephemeral volume of each broker's pod for the restored store. Default: the disk
-    /// of the node, of which a drill leaves 15 % free.
+    /// The size of an ephemeral volume that each broker pod gets for the store that a drill
+    /// restores. Default: drills use the node's disk, and leave 15% of it free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 24),
         regex(pattern = r"^[1-9][0-9]{0,14}(Ki|Mi|Gi|Ti|k|M|G|T)$")
     )]
     pub volume_size: Option<String>,
-    /// Storage class of this volume. Default: the cluster's default class.
+    /// The storage class of the drill's ephemeral volume. Default: the default storage class of the
+    /// Kubernetes cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub storage_class_name: Option<String>,
 }
 
-/// The last restore drills of all brokers.
+/// A summary of the latest restore drill of each broker.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreDrillStatus {
-    /// Whether all of them have succeeded.
+    /// Whether the latest drill of every broker succeeded.
     pub succeeded: bool,
-    /// When the oldest of them ended.
+    /// The earliest end time among the brokers' latest drills.
     pub time: Time,
-    /// How long the slowest of them took, from the first download to the last check.
+    /// The duration of the slowest of the brokers' latest drills, from the first download to the
+    /// last check.
     pub duration_seconds: i64,
-    /// What they have found.
+    /// A description of the results of the drills.
     pub message: String,
 }
 
-/// The backup with which a new cluster begins.
+/// The backup from which a new cluster is restored.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(
     validation = Rule::new("!(has(self.at) && has(self.backup))").message("set only one of `at` and `backup`"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreSpec {
-    /// Where the backups are: `broker.backup.to` of the old cluster.
+    /// The location of the backups. Use the value of `broker.backup.to` of the cluster that was
+    /// backed up.
     #[schemars(
         length(max = 512),
         regex(pattern = r"^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$")
     )]
     pub from: String,
-    /// The name of the old cluster. Default: the name of this one.
+    /// The name of the cluster that was backed up. Default: the name of this RocketCluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 41),
         regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$")
     )]
     pub cluster: Option<String>,
-    /// The namespace of the old cluster. Default: the namespace of this one.
+    /// The namespace of the cluster that was backed up. Default: the namespace of this
+    /// RocketCluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 63),
         regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$")
     )]
     pub namespace: Option<String>,
-    /// Restore the state of this time, for example 2026-01-31T12:00:00Z. Default: the newest
-    /// backup.
+    /// The point in time to restore, for example 2026-01-31T12:00:00Z. Default: the newest backup
+    /// is restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 35),
@@ -131,20 +138,22 @@ pub struct RestoreSpec {
         )
     )]
     pub at: Option<String>,
-    /// Restore the backup that was made for the RocketBackup with this name.
+    /// The name of the RocketBackup whose data is restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 253),
         regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
     )]
     pub backup: Option<String>,
-    /// A Secret as in `broker.backup.secretRef`. Default: the role of the pods' service account.
+    /// A Secret with the settings for the object store. It has the same keys as the Secret in
+    /// `broker.backup.secretRef`. Default: the role of the pods' service account is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretReference>,
 }
 
 impl BackupSpec {
-    /// What `restoreWhenEmpty` restores: the newest backups of the cluster itself.
+    /// Returns the source for `restoreWhenEmpty`, which is the cluster's own newest backups, or
+    /// `None` if that option is off.
     pub(crate) fn own_backups(&self) -> Option<RestoreSpec> {
         self.restore_when_empty.then(|| RestoreSpec {
             from: self.to.clone(),

@@ -1,4 +1,4 @@
-//! What a new cluster begins with.
+//! The initial data of a new cluster.
 
 // KubeSchema derives the schema from a copy of each struct inside a function.
 #![expect(unreachable_pub)]
@@ -9,18 +9,18 @@ use serde::{Deserialize, Serialize};
 use super::backup::RestoreSpec;
 use super::migration::MigrationSpec;
 
-/// The data with which a new cluster begins.
+/// The source of a new cluster's initial data.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
     validation = Rule::new("!(has(self.restore) && has(self.migration))").message("set only one of `restore` and `migration`"),
 )]
 pub struct BootstrapSpec {
-    /// The backup with which the cluster begins. Existing data is never replaced.
+    /// Restores the new cluster from a backup. Existing data is never overwritten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreSpec>,
-    /// A running cluster of Apache RocketMQ from which the cluster copies everything, and takes
-    /// over. Remove it when all clients use the new name servers; that restarts the brokers one by
-    /// one.
+    /// Migrates from a running Apache RocketMQ cluster. The new cluster copies all data from the
+    /// old cluster and then takes over from it. Remove this field once all clients use the new name
+    /// servers. Removing it causes a rolling restart of the brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationSpec>,
 }

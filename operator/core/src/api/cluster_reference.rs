@@ -1,12 +1,13 @@
-//! How the other kinds refer to their RocketCluster.
+//! References from the other custom resources to their RocketCluster.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-// A doc comment would become part of the description of each field.
+// This type has no doc comment, which would be added to the description of every field that uses
+// it.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 pub struct LocalClusterReference {
-    /// The name of a RocketCluster in the namespace of this object.
+    /// The name of a RocketCluster in the same namespace as this resource.
     #[schemars(length(min = 1, max = 41))]
     pub name: String,
 }
@@ -16,8 +17,8 @@ pub struct ClusterReference {
     /// The name of the RocketCluster.
     #[schemars(length(min = 1, max = 41))]
     pub name: String,
-    /// Its namespace. Default: that of this object. A cluster in another one must have the
-    /// namespace of this object in spec.tenants.
+    /// The namespace of the RocketCluster. To use a cluster in another namespace, that cluster must
+    /// list this resource's namespace in spec.tenants. Default: the namespace of this resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 63),

@@ -7,17 +7,18 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct DisruptionBudgetSpec {
-    /// Managed (the default): the operator makes the budgets. Unmanaged: it makes none, for example
-    /// because you have your own.
+    /// Whether the operator manages the PodDisruptionBudgets. With Managed (the default), the
+    /// operator creates them. With Unmanaged, it creates none, so that you can provide your own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<DisruptionBudgetPolicy>,
-    /// Pods of one budget that may be missing. With more, a drain can stop all sends. Default: 1.
+    /// The maximum number of pods in one budget that may be unavailable. With a value above 1, a
+    /// node drain can block all producers. Default: 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 27))]
     pub max_unavailable: Option<i32>,
 }
 
-/// Who makes the PodDisruptionBudgets.
+/// Whether the operator creates the PodDisruptionBudgets.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DisruptionBudgetPolicy {
     Managed,
@@ -25,10 +26,12 @@ pub enum DisruptionBudgetPolicy {
 }
 
 impl DisruptionBudgetSpec {
-    /// The largest `maxUnavailable`: all brokers of three groups, which share a budget at most.
+    /// The upper bound of `maxUnavailable`. At most three groups, of nine brokers each, share a
+    /// budget.
     pub const MAX_UNAVAILABLE: i32 = 27;
 
-    /// The pods of a budget that may be missing; `None` if there are no budgets.
+    /// Returns how many pods of a budget may be unavailable, or `None` if the operator creates no
+    /// budgets.
     pub fn limit(self) -> Option<i32> {
         (self.policy != Some(DisruptionBudgetPolicy::Unmanaged))
             .then(|| self.max_unavailable.unwrap_or(1))

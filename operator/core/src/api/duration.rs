@@ -1,4 +1,4 @@
-//! The one way in which the API writes a length of time.
+//! The format of all durations in the API.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,12 +8,13 @@ use kube::core::Rule;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-/// The units with their lengths in seconds.
+/// Each unit suffix with its length in seconds.
 const UNITS: [(char, u32); 4] = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
-/// The most digits of the number.
+/// The maximum number of digits in a duration.
 const MAX_DIGITS: usize = 7;
 
-/// A whole number and a unit, such as `30s`, `5m`, `12h` or `7d`. It is written as it was read.
+/// A whole number and a unit, such as `30s`, `5m`, `12h` or `7d`. Serialization keeps the original
+/// unit.
 ///
 /// The schema has a pattern instead of `format: duration`, which reads `1.5d` as five days.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub struct DurationSpec {
     unit: (char, u32),
 }
 
-/// A text that is no [`DurationSpec`].
+/// The error for a string that is not a valid [`DurationSpec`].
 #[derive(Debug, thiserror::Error)]
 #[error("\"{0}\" is not a whole number with one of the units s, m, h and d, such as 30s or 7d")]
 pub struct ParseDurationError(String);
@@ -57,10 +58,11 @@ impl FromStr for DurationSpec {
         let with_unit = |unit: (char, u32)| {
             let digits = text.strip_suffix(unit.0)?;
             let amount: u32 = digits.parse().ok()?;
-            // No sign and no leading zero.
+            // The round trip through a string rejects a sign and leading zeros.
             (digits.len() <= MAX_DIGITS && amount.to_string() == digits)
                 .then_some(Self { amount, unit })
         };
+
         UNITS
             .into_iter()
             .find_map(with_unit)
@@ -124,22 +126,27 @@ impl DurationRange {
         (self.min.as_secs()..=max).contains(&duration.as_secs())
     }
 
-    /// The same check as a rule of the object that has `field`. CEL's `duration()` has no days.
+    /// Returns a CEL rule that performs the check of [`Self::contains`] on `field`. The rule
+    /// belongs on the object that contains the field.
     pub(super) fn rule(self, field: &str) -> Rule {
-        let units = UNITS.map(|(unit, seconds)| format!("'{unit}': {seconds}"));
+        // The rule converts the unit itself, because CEL's `duration()` does not support days.
+        let unit_table = UNITS
+            .map(|(unit, seconds)| format!("'{unit}': {seconds}"))
+            .join(", ");
         let text = format!("self.{field}");
-        let units = units.join(", ");
-        let last = format!("size({text}) - 1");
-        let seconds =
-            format!("int({text}.substring(0, {last})) * {{{units}}}[{text}.substring({last})]");
+        let unit_index = format!("size({text}) - 1");
+        let amount = format!("int({text}.substring(0, {unit_index}))");
+        let seconds = format!("{amount} * {{{unit_table}}}[{text}.substring({unit_index})]");
+
         let min = self.min.as_secs();
-        let max = self.max.map(|max| format!(" && s <= {}", max.as_secs()));
-        let max = max.unwrap_or_default();
-        Rule::new(format!(
-            "!has({text}) || [{seconds}].all(s, s >= {min}{max})"
-        ))
-        .field_path(format!(".{field}"))
-        .message(format!("must be {self}").as_str())
+        let bounds = match self.max {
+            Some(max) => format!("s >= {min} && s <= {}", max.as_secs()),
+            None => format!("s >= {min}"),
+        };
+
+        Rule::new(format!("!has({text}) || [{seconds}].all(s, {bounds})"))
+            .field_path(format!(".{field}"))
+            .message(format!("must be {self}").as_str())
     }
 }
 

@@ -8,14 +8,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct FailoverSpec {
-    /// In 2m-2s-sync: what a master does while no slave is in sync. With Required (the default) it
-    /// refuses sends, so a group of two takes none until its second broker is back. With Preferred
-    /// it acknowledges them with one copy. A change needs no restart.
+    /// What a master does in mode 2m-2s-sync while none of its slaves is in sync. With Required
+    /// (the default), the master rejects messages, so a group of two brokers accepts no messages
+    /// until its second broker is back. With Preferred, the master acknowledges messages that only
+    /// it has stored. A change takes effect without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_durability: Option<DataDurability>,
 }
 
-/// What a master does while no slave is in sync. The term is CloudNativePG's.
+/// What a master does while no slave is in sync. The term comes from CloudNativePG.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DataDurability {
     #[default]
@@ -23,17 +24,18 @@ pub enum DataDurability {
     Preferred,
 }
 
-/// The election that began a group's epoch.
+/// The election that started a group's current epoch.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ElectionStatus {
-    /// Created, MasterLost, MasterRestarted, MasterResigned, Requested, LongestLog or Forced.
+    /// Why the election was held: Created, MasterLost, MasterRestarted, MasterResigned, Requested,
+    /// LongestLog or Forced.
     pub reason: String,
-    /// When it was held.
+    /// The time of the election.
     pub time: Time,
     /// The pod that was elected.
     pub elected: String,
-    /// The pod that was master before.
+    /// The pod that was the master before the election.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_master: Option<String>,
 }

@@ -11,103 +11,114 @@ use serde::{Deserialize, Serialize};
 
 use super::security::SecurityEnforcementMode;
 
-/// The most listeners of a cluster.
+/// The maximum number of listeners in a cluster.
 pub const MAX_LISTENERS: usize = 4;
-/// The longest name of a listener. It ends the names of Services, which may have 63 characters.
+/// The maximum length of a listener's name. The name is appended to Service names, which are
+/// limited to 63 characters.
 pub const MAX_LISTENER_NAME_LENGTH: usize = 8;
-/// The remoting port, the VIP channel port and the gRPC port.
+/// A broker needs the remoting port, the VIP channel port and the gRPC port.
 pub const PORTS_PER_BROKER: i32 = 3;
-/// In `host`: stands for a broker's pod, or for the Service of the name servers or of gRPC.
+/// A placeholder in `host`. It stands for the name of a broker's pod, of the name servers' Service,
+/// or of the gRPC bootstrap Service.
 pub(crate) const NAME_PLACEHOLDER: &str = "{name}";
-/// In the value of an annotation: stands for the host of the Service.
+/// A placeholder in annotation values. It stands for the host of the Service.
 pub(crate) const HOST_PLACEHOLDER: &str = "{host}";
 
-/// One more way to the name servers and brokers. Its clients get routes with its own addresses.
+/// An additional entry point to the name servers and brokers. Clients that connect through a
+/// listener receive routes with that listener's addresses.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(
     validation = Rule::new("self.name != 'nodes'").field_path(".name")
-        .message("the name nodes belongs to the operator"),
+        .message("the listener name nodes is reserved for the operator"),
     validation = Rule::new("self.type != 'NodePort' || has(self.firstPort)").field_path(".firstPort")
-        .message("NodePort needs firstPort: the first of the node ports that this listener may use"),
+        .message("type NodePort requires firstPort, which is the first node port that this listener may use"),
     validation = Rule::new("!has(self.firstPort) || self.type == 'NodePort' || self.type == 'ClusterIP' && has(self.host)").field_path(".firstPort")
-        .message("firstPort goes with NodePort, or with ClusterIP and the host of your proxy"),
+        .message("firstPort requires type NodePort, or type ClusterIP with host set to your proxy"),
     validation = Rule::new("!has(self.externalTrafficPolicy) || self.type in ['NodePort', 'LoadBalancer']").field_path(".externalTrafficPolicy")
-        .message("externalTrafficPolicy goes with NodePort or LoadBalancer"),
+        .message("externalTrafficPolicy requires type NodePort or LoadBalancer"),
     validation = Rule::new("!has(self.ipFamilyPolicy) || self.type != 'HostPort'").field_path(".ipFamilyPolicy")
-        .message("ipFamilyPolicy is for Services, and HostPort has none"),
+        .message("ipFamilyPolicy applies to Services, and a HostPort listener has no Services"),
     validation = Rule::new("!has(self.grpcBootstrapPort) || self.type in ['LoadBalancer', 'ClusterIP'] || self.type == 'NodePort' && has(self.host)").field_path(".grpcBootstrapPort")
-        .message("grpcBootstrapPort goes with LoadBalancer, ClusterIP, or NodePort and host; otherwise the status lists the IPs of several brokers"),
+        .message("grpcBootstrapPort requires type LoadBalancer, type ClusterIP, or type NodePort with host; otherwise, use the broker IPs that the status lists"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ListenerSpec {
-    /// Up to eight lower-case letters and digits. The names of its Services end with it.
+    /// The name of the listener: up to eight lowercase letters and digits. It is appended to the
+    /// names of the listener's Services.
     #[schemars(length(min = 1, max = MAX_LISTENER_NAME_LENGTH), regex(pattern = r"^[a-z][a-z0-9]*$"))]
     pub name: String,
-    /// NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name
-    /// servers one together. HostPort: through the standard ports of the nodes on which the pods
-    /// run. ClusterIP: through the addresses of Services, or through a proxy of yours.
+    /// How clients reach the pods. With NodePort, they connect to node ports. With LoadBalancer,
+    /// each broker gets its own load balancer, and the name servers share one. With HostPort,
+    /// clients connect to the standard ports on the nodes where the pods run. With ClusterIP, they
+    /// connect to the addresses of Services, or through your own proxy.
     pub r#type: ListenerType,
-    /// Whether this listener refuses clients without TLS; `tls: {}` does. It needs security.tls,
-    /// which has the certificate. Default: as security.tls.mode says.
+    /// The TLS mode of this listener. Set `tls: {}` to reject clients that do not use TLS. This
+    /// field requires security.tls, which provides the certificate. Default: the mode in
+    /// security.tls.mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub tls: Option<ListenerTlsSpec>,
-    /// The name or IP that clients are told. In `{name}.mq.example.org`, each broker puts the name
-    /// of its pod, and the name servers that of their StatefulSet. Without `{name}` and without
-    /// firstPort, it is only for the name servers. Default: the address of the node, load balancer
-    /// or Service.
+    /// The host name or IP address that is advertised to clients. It may contain `{name}`, as in
+    /// `{name}.mq.example.org`. For a broker, `{name}` is replaced by the name of its pod, and for
+    /// the name servers by the name of their StatefulSet. If you use neither `{name}` nor
+    /// firstPort, the host applies only to the name servers. Default: the address of the node, load
+    /// balancer or Service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 190),
         regex(pattern = r"^([a-z0-9-]*[{]name[}][a-z0-9-]*\.)?[a-zA-Z0-9.:-]+$")
     )]
     pub host: Option<String>,
-    /// The first port that clients use. It belongs to the name servers, and the ports of the broker
-    /// groups follow in the order of their numbers.
+    /// The first port of the range to which clients connect. The name servers use this port. The
+    /// broker groups use the ports that follow, in the order of their group numbers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65500))]
     pub first_port: Option<i32>,
-    /// With firstPort: the ports that each group number has, three for each broker. A change gives
-    /// the brokers other ports.
+    /// The number of ports that are reserved for each broker group if firstPort is set. Each broker
+    /// needs three ports. Changing this value moves the brokers to different ports.
     #[serde(default = "default_ports_per_group")]
     #[schemars(range(min = 3, max = 27))]
     pub ports_per_group: i32,
-    /// Annotations of the Services. In a value, `{host}` stands for the host of the Service; one
-    /// that has none does not get this annotation.
+    /// Annotations for the listener's Services. In a value, `{host}` is replaced by the advertised
+    /// host of the Service. A Service without a host does not get the annotations that contain
+    /// `{host}`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub annotations: BTreeMap<String, String>,
-    /// Hosts and annotations of single brokers.
+    /// Hosts and annotations for individual brokers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
         extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["pod"])
     )]
     pub brokers: Vec<ListenerBrokerSpec>,
-    /// Class of the load balancers.
+    /// The `loadBalancerClass` of the listener's Services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub load_balancer_class: Option<String>,
-    /// Clients that the load balancers admit, such as 203.0.113.0/24. Default: all.
+    /// The client networks that the load balancers accept, such as 203.0.113.0/24. Default: all
+    /// addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 50)))]
     pub load_balancer_source_ranges: Vec<String>,
-    /// As in a Service. With Local, brokers see the IPs of clients, and only the node of a pod
-    /// leads to it. Default: Cluster.
+    /// The `externalTrafficPolicy` of the listener's Services. With Local, brokers see the IP
+    /// addresses of clients, but a pod is reachable only through the node on which it runs.
+    /// Default: Cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external_traffic_policy: Option<ExternalTrafficPolicy>,
-    /// As in a Service. Default: SingleStack.
+    /// The `ipFamilyPolicy` of the listener's Services. Default: SingleStack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_family_policy: Option<IpFamilyPolicy>,
-    /// The port of one more Service, which leads to any ready broker. Clients that speak gRPC find
-    /// all brokers from there. Default: none; they get the IPs of several brokers, or the name of
-    /// the first one.
+    /// Creates an additional Service on this port, which forwards to any ready broker. gRPC clients
+    /// connect to it to discover all brokers. Default: no such Service; gRPC clients use the IP
+    /// addresses of several brokers, or the host name of the first broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65535))]
     pub grpc_bootstrap_port: Option<i32>,
 }
 
-/// Room for three brokers. It must not follow the size of the groups, or ports would move with it.
+/// Reserves ports for three brokers. The default must not depend on the size of the groups, because
+/// resizing them would then move the ports.
 fn default_ports_per_group() -> i32 {
     3 * PORTS_PER_BROKER
 }
@@ -117,24 +128,23 @@ impl ListenerSpec {
         self.brokers.iter().find(|broker| broker.pod == pod)
     }
 
-    /// The host that the spec has for a broker's pod, or for a Service with this name.
-    /// `is_name_server`: it is the one of the name servers.
+    /// Returns the host that the spec configures for the broker pod or the Service called `name`.
+    ///
+    /// `is_name_server` says whether `name` is the Service of the name servers.
     pub(crate) fn host_of(&self, name: &str, is_name_server: bool) -> Option<String> {
-        let is_for_it = |host: &&String| {
-            is_name_server || self.first_port.is_some() || host.contains(NAME_PLACEHOLDER)
-        };
-        let own = self.broker(name).and_then(|broker| broker.host.clone());
-        own.or_else(|| {
-            Some(
-                self.host
-                    .as_ref()
-                    .filter(is_for_it)?
-                    .replace(NAME_PLACEHOLDER, name),
-            )
-        })
+        if let Some(host) = self.broker(name).and_then(|broker| broker.host.clone()) {
+            return Some(host);
+        }
+
+        // Brokers can use the listener's host only if their ports or their names tell them apart.
+        let host = self.host.as_ref()?;
+        let applies =
+            is_name_server || self.first_port.is_some() || host.contains(NAME_PLACEHOLDER);
+        applies.then(|| host.replace(NAME_PLACEHOLDER, name))
     }
 
-    /// The names that a certificate needs for this listener. A wildcard covers `{name}`.
+    /// Returns the host names that a certificate must cover for this listener. A host with `{name}`
+    /// becomes a wildcard name.
     pub(crate) fn certificate_hosts(&self) -> impl Iterator<Item = String> {
         let shared = self.host.iter().map(|host| match host.split_once('.') {
             Some((first, domain)) if first.contains(NAME_PLACEHOLDER) => format!("*.{domain}"),
@@ -144,25 +154,26 @@ impl ListenerSpec {
     }
 }
 
-/// TLS of one listener.
+/// The TLS settings of one listener.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq)]
 pub struct ListenerTlsSpec {
-    /// Enforcing (the default): clients without TLS are refused. Permissive: both are accepted.
+    /// With Enforcing (the default), the listener rejects clients that do not use TLS. With
+    /// Permissive, it accepts clients with and without TLS.
     #[serde(default)]
     pub mode: SecurityEnforcementMode,
 }
 
-/// What one broker has instead of, or beside, the settings of its listener.
+/// Settings for one broker that override or extend the settings of the listener.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub struct ListenerBrokerSpec {
-    /// The broker's pod, such as demo-broker-0-0. It need not exist yet.
+    /// The name of the broker's pod, such as demo-broker-0-0. The pod does not have to exist yet.
     #[schemars(length(min = 1, max = 63))]
     pub pod: String,
-    /// The name or IP that clients are told for it.
+    /// The host name or IP address that is advertised to clients for this broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[a-zA-Z0-9.:-]+$"))]
     pub host: Option<String>,
-    /// More annotations of its Service.
+    /// Additional annotations for this broker's Service.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub annotations: BTreeMap<String, String>,
@@ -172,12 +183,12 @@ pub struct ListenerBrokerSpec {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ListenerStatus {
-    /// Name of the listener.
+    /// The name of the listener.
     pub name: String,
-    /// The name servers, for remoting clients. Several addresses are separated by `;`.
+    /// The name server addresses for remoting clients, separated by `;`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_servers: Option<String>,
-    /// For clients that speak gRPC. Several addresses are separated by `;`.
+    /// The addresses for gRPC clients, separated by `;`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grpc: Option<String>,
 }
@@ -190,7 +201,7 @@ pub enum ExternalTrafficPolicy {
 }
 
 impl ExternalTrafficPolicy {
-    /// The value for a Service.
+    /// Returns the value as it is written in a Service spec.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Cluster => "Cluster",
@@ -208,7 +219,7 @@ pub enum IpFamilyPolicy {
 }
 
 impl IpFamilyPolicy {
-    /// The value for a Service.
+    /// Returns the value as it is written in a Service spec.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::SingleStack => "SingleStack",

@@ -11,37 +11,39 @@ use super::status::MAX_CONDITIONS;
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct MetadataResourceStatus {
-    /// The generation of the spec to which this status belongs; -1 until the operator has looked at
-    /// it.
+    /// The generation of the spec that this status describes. It is -1 until the operator has
+    /// processed the resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Conditions: Ready; and while they are true, Reconciling and Stalled.
+    /// The Ready condition is always reported. The Reconciling and Stalled conditions are listed
+    /// only while they are true.
     #[serde(default)]
     #[schemars(length(max = MAX_CONDITIONS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
-    /// The name in RocketMQ.
+    /// The name of the topic, consumer group or user in RocketMQ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The number of broker groups, without one that is being removed.
+    /// The number of broker groups in the cluster, excluding a group that is being removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub total_broker_groups: Option<i32>,
-    /// The number of broker groups that have it as requested.
+    /// The number of broker groups on which this resource exists and matches its spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_broker_groups: Option<i32>,
-    /// What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
-    /// is here.
+    /// The policy that applies when this resource is deleted. A change to spec.whenDeleted has
+    /// taken effect once it appears here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub when_deleted: Option<VolumeRetentionPolicy>,
-    /// The accounts that all brokers had when the user was last ready.
+    /// The user's accounts that existed on all brokers when the user was last ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<UserCredentialsStatus>,
-    /// The Secret with all that an application needs, as servicebinding.io defines it.
+    /// The Secret that contains everything an application needs to connect, in the format that
+    /// servicebinding.io defines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub binding: Option<ServiceBindingReference>,
 }
 
-/// The fields of [`MetadataResourceStatus`] that objects of this kind never have.
+/// Returns the fields of [`MetadataResourceStatus`] that resources of the given kind never set.
 pub(super) fn unused_fields(kind: &str) -> &'static [&'static str] {
     match kind {
         "RocketTopic" | "RocketConsumerGroup" => &["credentials", "binding"],
@@ -54,13 +56,15 @@ pub(super) fn unused_fields(kind: &str) -> &'static [&'static str] {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct UserCredentialsStatus {
-    /// The uid of the object that gave them their passwords.
+    /// The UID of the RocketUser that set the passwords of these accounts.
     pub uid: String,
-    /// The account in the Secret.
+    /// The username of the current account, which is stored in the Secret.
     pub username: String,
-    /// Since when it is there. The overlap of a renewal begins at this time.
+    /// The time at which the current account was written to the Secret. The overlap period of a
+    /// password renewal starts at this time.
     pub since: Time,
-    /// The account from before a renewal, while it is still valid.
+    /// The username of the account that was used before the last password renewal. It is shown only
+    /// while that account is still valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_username: Option<String>,
 }

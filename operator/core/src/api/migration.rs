@@ -9,13 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use super::duration::{DurationRange, DurationSpec};
 
-/// Each broker group begins as slaves of the Apache master with its name.
+/// A migration from Apache RocketMQ. Each broker group starts as slaves of the Apache master that
+/// has the same broker name.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(validation = MigrationSpec::DRAIN_PERIOD.rule("drainPeriod"))]
 #[serde(rename_all = "camelCase")]
 pub struct MigrationSpec {
-    /// All name servers of the old cluster, each as host:port. The brokers register with them, too.
-    /// The operator must be able to resolve the names from its own namespace.
+    /// The addresses of all name servers of the old cluster, each as host:port. The new brokers
+    /// also register with these name servers. The operator must be able to resolve the host names
+    /// from its own namespace.
     #[schemars(
         length(min = 1, max = 16),
         inner(
@@ -24,16 +26,17 @@ pub struct MigrationSpec {
         )
     )]
     pub name_servers: Vec<String>,
-    /// Names of the broker groups that take over from their old masters, one after the other. The
-    /// operator makes the old master refuse messages, and promotes the new one when it has all of
-    /// them. Until then, removing a name opens the old master again. A name counts only if it
-    /// is added after its group was created.
+    /// The names of the broker groups that should take over from their old masters. The groups take
+    /// over one at a time: the operator makes the old master reject new messages, and promotes the
+    /// new master once it has copied all messages. If you remove a name before the promotion, the
+    /// old master accepts messages again. A name takes effect only if you add it after its group
+    /// was created.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 999), inner(length(min = 1, max = 127)))]
     pub take_over: Vec<String>,
-    /// Time between taking an old master out of the routes and its first refused message, so that
-    /// producers move to other groups; at most 240s. Default: 35s, because clients ask for routes
-    /// every 30 s; 0s if there is only one group.
+    /// How long an old master still accepts messages after it was removed from the routes, so that
+    /// producers can switch to other groups. The maximum is 240s. Default: 35s, because clients
+    /// refresh their routes every 30 seconds; 0s if there is only one group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_period: Option<DurationSpec>,
 }
@@ -45,26 +48,26 @@ impl MigrationSpec {
     };
 }
 
-/// How far one broker group has moved.
+/// The migration progress of one broker group.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct MigrationStatus {
-    /// Broker name of the group.
+    /// The broker name of the group.
     pub name: String,
-    /// What is being done.
+    /// The current step of the group's migration.
     pub step: MigrationStep,
     /// What the step is waiting for.
     pub message: String,
 }
 
-/// A step of the move of a broker group.
+/// A step in the migration of a broker group.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MigrationStep {
-    /// The new brokers do not have the old master's log yet.
+    /// The new brokers are still copying the old master's log.
     Copying,
-    /// They follow it closely, and can take over.
+    /// The new brokers have caught up with the old master and can take over.
     InSync,
-    /// The old master is being closed, or the new one is starting.
+    /// The old master is being closed to new messages, or the new master is starting.
     TakingOver,
     /// The first of the new brokers is the master.
     TakenOver,

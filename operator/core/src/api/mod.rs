@@ -84,19 +84,22 @@ pub use strict::{UnreadableField, from_value_strict};
 pub use tenants::{TenantQuotaSpec, TenantSpec};
 pub use updates::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, UpdatePolicy};
 
-/// API group of everything here.
+/// The API group of all custom resources.
 pub const GROUP: &str = "rocketcluster.io";
-/// Version of everything here.
+/// The API version of all custom resources.
 pub const VERSION: &str = "v1beta1";
 
-/// The longest definition: a client-side `kubectl apply` stores the whole object in an annotation,
-/// which has this limit.
+/// The maximum size of a CRD. A client-side `kubectl apply` stores the whole object in an
+/// annotation, and annotations have this limit.
 pub const MAX_CRD_BYTES: usize = 262_144;
 
-/// The definitions as they are installed. They differ from what the derive macro makes in three
-/// points: types of Kubernetes itself have only their own fields and no descriptions, every
-/// optional field accepts `null`, and a new object has the status `observedGeneration: -1`. Without
-/// it, deployment tools would take an object for ready that nobody has looked at.
+/// Returns the CRDs as they are installed. They differ from the output of the derive macro in three
+/// ways:
+///
+/// - Embedded Kubernetes types keep only their top-level fields, without descriptions.
+/// - Every optional field accepts `null`.
+/// - A new object has the status `observedGeneration: -1`. Otherwise deployment tools would
+///   consider an object ready before the operator has processed it.
 pub fn crds() -> Vec<CustomResourceDefinition> {
     vec![
         finalize_crd(RocketCluster::crd()),
@@ -107,37 +110,40 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
     ]
 }
 
+/// Makes the changes to a derived CRD that [`crds`] describes.
 fn finalize_crd(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
     let unused_fields = metadata_status::unused_fields(&crd.spec.names.kind);
-    for version in &mut crd.spec.versions {
-        if let Some(schema) = version
-            .schema
+    let schemas = crd
+        .spec
+        .versions
+        .iter_mut()
+        .filter_map(|version| version.schema.as_mut()?.open_api_v3_schema.as_mut());
+
+    for schema in schemas {
+        strip_embedded(schema);
+        allow_nulls(schema);
+
+        let status = schema
+            .properties
             .as_mut()
-            .and_then(|s| s.open_api_v3_schema.as_mut())
-        {
-            strip_embedded(schema);
-            allow_nulls(schema);
-            let status = schema
-                .properties
-                .as_mut()
-                .and_then(|all| all.get_mut("status"));
-            if let Some(status) = status {
-                status.default = Some(JSON(initial_status()));
-                if let Some(fields) = &mut status.properties {
-                    fields.retain(|name, _| !unused_fields.contains(&&**name));
-                }
+            .and_then(|fields| fields.get_mut("status"));
+        if let Some(status) = status {
+            status.default = Some(JSON(initial_status()));
+            if let Some(fields) = &mut status.properties {
+                fields.retain(|name, _| !unused_fields.contains(&name.as_str()));
             }
         }
     }
+
     crd
 }
 
-/// The status of an object that nobody has looked at.
+/// Returns the status of an object that the operator has not processed yet.
 pub fn initial_status() -> serde_json::Value {
     json!({"observedGeneration": -1})
 }
 
-/// [`crds`] as YAML: the text of each file, by its name.
+/// Returns [`crds`] as YAML, keyed by file name.
 pub fn crd_files() -> Result<BTreeMap<String, String>, serde_saphyr::ser::Error> {
     let file = |crd: CustomResourceDefinition| {
         let text = serde_saphyr::to_string(&crd)?;
@@ -150,7 +156,8 @@ pub fn crd_files() -> Result<BTreeMap<String, String>, serde_saphyr::ser::Error>
     crds().into_iter().map(file).collect()
 }
 
-/// The schemas of [`crds`] by kind. Deriving them takes longer than starting a local cluster.
+/// Returns the schemas of [`crds`] as JSON, keyed by kind. `rocketctl` embeds this file, because
+/// deriving the schemas takes longer than starting a local cluster.
 fn schemas_json() -> String {
     let schemas = crds().into_iter().filter_map(|crd| {
         let version = crd.spec.versions.into_iter().find(|v| v.name == VERSION)?;
@@ -159,7 +166,7 @@ fn schemas_json() -> String {
     format!("{}\n", json!(BTreeMap::from_iter(schemas)))
 }
 
-/// The text of every file that `crdgen` writes, by its path in the repository.
+/// Returns the content of every file that `crdgen` writes, keyed by its path in the repository.
 pub fn generated_files() -> Result<BTreeMap<String, String>, serde_saphyr::ser::Error> {
     let mut files = BTreeMap::from([
         ("docs/crd-reference.md".to_owned(), reference::markdown()),
@@ -168,21 +175,24 @@ pub fn generated_files() -> Result<BTreeMap<String, String>, serde_saphyr::ser::
             schemas_json(),
         ),
     ]);
+
     for (name, text) in crd_files()? {
         for directory in ["crds", "charts/rocketcluster-operator/files"] {
             files.insert(format!("{directory}/{name}"), text.clone());
         }
     }
+
     Ok(files)
 }
 
-/// [`crds`] as one YAML text.
+/// Returns [`crds`] as a single multi-document YAML string.
 pub fn crds_yaml() -> Result<String, serde_saphyr::ser::Error> {
     Ok(crd_files()?.into_values().collect())
 }
 
-/// Fields whose types come from Kubernetes. Their descriptions and inner objects would be most of
-/// the text. `kubectl explain pod.spec` has them, and [`from_value_strict`] checks them.
+/// The fields whose types come from Kubernetes. Their descriptions and nested objects are stripped,
+/// because they would make up most of the CRD. `kubectl explain pod.spec` documents them, and
+/// [`from_value_strict`] validates them.
 const EMBEDDED_FIELDS: &[&str] = &[
     "sidecars",
     "initContainers",
@@ -205,13 +215,15 @@ const EMBEDDED_FIELDS: &[&str] = &[
     "conditions",
 ];
 
+/// Removes the descriptions and the nested schemas below every field in [`EMBEDDED_FIELDS`].
 fn strip_embedded(schema: &mut JSONSchemaProps) {
     let Some(properties) = &mut schema.properties else {
         return;
     };
+
     for (name, property) in properties {
         if EMBEDDED_FIELDS.contains(&name.as_str()) {
-            for_each_child(property, &mut strip);
+            for_each_child(property, &mut strip_descriptions);
             open_inner_objects(property);
         } else {
             strip_embedded(property);
@@ -220,7 +232,8 @@ fn strip_embedded(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// Keeps the fields of a type, or of a list's items, and lets the objects in them have any content.
+/// Keeps the top-level fields of an object, or of a list's items, and lets the objects nested in
+/// these fields have any content.
 fn open_inner_objects(schema: &mut JSONSchemaProps) {
     fn open(schema: &mut JSONSchemaProps) {
         if schema.properties.take().is_some() {
@@ -229,18 +242,20 @@ fn open_inner_objects(schema: &mut JSONSchemaProps) {
         }
         for_each_child(schema, &mut open);
     }
+
     match &mut schema.items {
         Some(JSONSchemaPropsOrArray::Schema(item)) => for_each_child(item, &mut open),
         _ => for_each_child(schema, &mut open),
     }
 }
 
-/// Lets optional fields accept `null`, because templates write fields without a value. The API
-/// server drops such a `null` and applies the default, unless the schema declares the field
-/// nullable. A `null` that is kept would be refused where the scale subresource needs a number.
+/// Lets optional fields accept `null`, because templates often write a field without a value. The
+/// API server drops such a `null` and applies the default, but only if the schema does not declare
+/// the field nullable. A stored `null` would be rejected where the scale subresource needs a
+/// number.
 ///
-/// Quantities are accepted as in a pod, where `cpu: 0.5` is the same as `500m`; the type "int or
-/// string" would refuse it.
+/// Also accepts quantities in the same forms as a pod does, where `cpu: 0.5` equals `500m`. The
+/// type "int or string" would reject `0.5`.
 fn allow_nulls(schema: &mut JSONSchemaProps) {
     schema.nullable = None;
     if schema.x_kubernetes_int_or_string == Some(true) && schema.type_.is_none() {
@@ -250,9 +265,9 @@ fn allow_nulls(schema: &mut JSONSchemaProps) {
     for_each_child(schema, &mut allow_nulls);
 }
 
-fn strip(schema: &mut JSONSchemaProps) {
+fn strip_descriptions(schema: &mut JSONSchemaProps) {
     schema.description = None;
-    for_each_child(schema, &mut strip);
+    for_each_child(schema, &mut strip_descriptions);
 }
 
 fn for_each_child(schema: &mut JSONSchemaProps, visit: &mut dyn FnMut(&mut JSONSchemaProps)) {

@@ -1,4 +1,4 @@
-//! The NetworkPolicy that the operator makes for a cluster.
+//! The NetworkPolicy that the operator creates for a cluster.
 
 // KubeSchema derives the schema from a copy of each struct inside a function.
 #![expect(unreachable_pub)]
@@ -7,35 +7,38 @@ use k8s_openapi::api::networking::v1::{NetworkPolicyEgressRule, NetworkPolicyPee
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
 
-/// A NetworkPolicy for the pods. Other connections to them are then refused.
+/// A NetworkPolicy for the cluster's pods. Connections that it does not allow are blocked.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkPolicySpec {
-    /// Who may connect as a client, as in a NetworkPolicy. Default: everybody.
+    /// The peers that may connect as clients, in the format of a NetworkPolicy's `from` list.
+    /// Default: all peers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub clients: Vec<NetworkPolicyPeer>,
-    /// Who may connect to the console. Default: the same as clients.
+    /// The peers that may connect to the console. Default: the same peers as in `clients`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub console_clients: Vec<NetworkPolicyPeer>,
-    /// Who may connect to the ports for metrics and to the backup sidecars. Default: everybody.
+    /// The peers that may connect to the metrics ports and to the backup sidecars. Default: all
+    /// peers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub metrics_clients: Vec<NetworkPolicyPeer>,
-    /// Limits the pods' own connections to DNS and to each other; `egress: {}` is enough. A
-    /// namespace that denies egress by default needs it. Default: the policy says nothing about
-    /// egress.
+    /// Restricts the pods' outgoing connections to DNS and to the other pods of the cluster. Set
+    /// `egress: {}` to enable this restriction. You need this field in a namespace that denies
+    /// egress by default. Default: the policy does not cover egress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub egress: Option<NetworkPolicyEgressSpec>,
 }
 
-/// Where the pods may connect.
+/// The destinations to which the pods may connect.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkPolicyEgressSpec {
-    /// Egress rules as in a NetworkPolicy, for example for the object store with the backups.
+    /// Additional egress rules in the format of a NetworkPolicy, for example to reach the object
+    /// store that holds the backups.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub additional_rules: Vec<NetworkPolicyEgressRule>,

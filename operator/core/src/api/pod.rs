@@ -1,5 +1,5 @@
-//! The settings that a user may change on pods. They are few on purpose: the definition stays
-//! small, and users cannot remove anything that the operator needs.
+//! The pod settings that a user may change. The list is deliberately short, so that the CRD stays
+//! small and users cannot remove anything that the operator needs.
 
 // KubeSchema derives the schema from a copy of each struct inside a function.
 #![expect(unreachable_pub)]
@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 /// Whether the brokers of a group, and the name servers, may share a node.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AntiAffinity {
-    /// They use different nodes if there are enough.
+    /// The pods run on different nodes if there are enough nodes.
     #[default]
     Preferred,
-    /// Each needs a node of its own; a pod without one waits.
+    /// Each pod needs its own node, and stays pending if there is none.
     Required,
 }
 
@@ -33,7 +33,7 @@ pub enum ZoneSpread {
     Required,
 }
 
-/// Settings of the pods.
+/// User-defined settings for pods.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
     validation = Rule::new("!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'").message("affinity replaces antiAffinity: set only one of them"),
@@ -41,64 +41,70 @@ pub enum ZoneSpread {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct PodOverrides {
-    /// Additional labels. Those under rocketcluster.io/, and name, instance, component and
-    /// managed-by under app.kubernetes.io/, belong to the operator.
+    /// Additional labels for the pods. The operator reserves all labels with the prefix
+    /// `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`, `component` and
+    /// `managed-by`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub labels: BTreeMap<String, String>,
-    /// Additional annotations.
+    /// Additional annotations for the pods.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub annotations: BTreeMap<String, String>,
-    /// Whether the pods of one broker group, of the name servers or of the console may share a
-    /// node. Preferred (the default): only if there are not enough nodes. Required: never; a pod
-    /// without a node of its own waits. A change restarts the pods one by one.
+    /// Whether the brokers of one group, the name servers, or the console pods may share a node.
+    /// With Preferred (the default), they share a node only if there are not enough nodes. With
+    /// Required, they never share a node, and a pod stays pending until it can have its own node. A
+    /// change causes a rolling restart.
     #[serde(default)]
     pub anti_affinity: AntiAffinity,
-    /// Replaces the default affinity, which antiAffinity describes.
+    /// The affinity of the pods. It replaces the rules that the operator derives from antiAffinity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Affinity>,
-    /// Labels that the nodes must have.
+    /// The labels that a node must have to run the pods.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub node_selector: BTreeMap<String, String>,
-    /// Tolerations for taints of the nodes.
+    /// The pods' tolerations for node taints.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub tolerations: Vec<Toleration>,
-    /// How the pods of one broker group, of the name servers or of the console are spread over
-    /// zones. Preferred (the default): as far as nodes have room. Required: evenly, and over at
-    /// least two; a pod without such a place waits. A change restarts the pods one by one.
+    /// How the brokers of one group, the name servers, or the console pods are spread across zones.
+    /// With Preferred (the default), they are spread as far as the nodes have capacity. With
+    /// Required, they must be spread evenly across at least two zones, and a pod stays pending if
+    /// that is not possible. A change causes a rolling restart.
     #[serde(default)]
     pub zone_spread: ZoneSpread,
-    /// Replaces the default constraint, which zoneSpread describes.
+    /// The topology spread constraints of the pods. They replace the constraint that the operator
+    /// derives from zoneSpread.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 16))]
     pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
-    /// Priority class.
+    /// The name of the pods' PriorityClass.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub priority_class_name: Option<String>,
-    /// A service account of yours. Default: the operator creates one without any permissions.
+    /// The name of an existing service account for the pods. Default: the operator creates a
+    /// service account without any permissions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub service_account_name: Option<String>,
-    /// Secrets for private registries.
+    /// The Secrets for pulling images from private registries.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub image_pull_secrets: Vec<LocalObjectReference>,
-    /// Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and
-    /// names that begin with ROCKETMQ_ belong to the operator.
+    /// Additional environment variables. For name servers and brokers, the operator reserves
+    /// POD_NAME, NAMESRV_ADDR and all names that begin with `ROCKETMQ_`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub env: Vec<EnvVar>,
-    /// User and group of the processes, and group of the volume. Default: 10001, unless the
-    /// operator was installed with another one, or with none, as OpenShift wants it.
+    /// The user and group ID under which the processes run. It is also the group ID of the volume.
+    /// Default: 10001, unless the operator was installed with a different ID, or without an ID as
+    /// OpenShift requires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub user_id: Option<i64>,
-    /// Additional containers of the pods, for example for logs or a service mesh. They can mount
-    /// the additional volumes and, by the name data, the volume with the store.
+    /// Additional containers in the pods, for example for log shipping or a service mesh. They can
+    /// mount the volumes listed in `volumes`, and the server's data volume under the name `data`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub sidecars: Vec<Container>,
@@ -107,11 +113,11 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub init_containers: Vec<Container>,
-    /// Additional volumes.
+    /// Additional volumes for the pods.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub volumes: Vec<ExtraVolume>,
-    /// Where the additional volumes are mounted.
+    /// Where the additional volumes are mounted in the main container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub volume_mounts: Vec<ExtraMount>,
@@ -121,24 +127,30 @@ pub struct PodOverrides {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
     validation = Rule::new("[has(self.configMap), has(self.secret), has(self.emptyDir), has(self.persistentVolumeClaim), has(self.projected), has(self.csi)].filter(x, x).size() == 1")
-        .message("a volume has exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"),
+        .message("a volume must have exactly one source: configMap, secret, emptyDir, persistentVolumeClaim, projected or csi"),
     validation = Rule::new("!(self.name in ['data', 'config'])").field_path(".name").message("the volume names data and config belong to the operator"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ExtraVolume {
-    /// Name, as used in volumeMounts.
+    /// The name of the volume, by which volumeMounts refers to it.
     #[schemars(length(min = 1, max = 63))]
     pub name: String,
+    /// A ConfigMap as the source of the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_map: Option<ConfigMapVolumeSource>,
+    /// A Secret as the source of the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<SecretVolumeSource>,
+    /// An empty temporary directory as the source of the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub empty_dir: Option<EmptyDirVolumeSource>,
+    /// An existing PersistentVolumeClaim as the source of the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_volume_claim: Option<PersistentVolumeClaimVolumeSource>,
+    /// A projected volume, which combines several sources in one directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub projected: Option<ProjectedVolumeSource>,
+    /// An ephemeral volume that a CSI driver provides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub csi: Option<CSIVolumeSource>,
 }
@@ -150,13 +162,13 @@ pub struct ExtraVolume {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ExtraMount {
-    /// Name of the volume.
+    /// The name of the volume to mount.
     #[schemars(length(min = 1, max = 63))]
     pub name: String,
-    /// Path in the container.
+    /// The path in the container at which the volume is mounted.
     #[schemars(length(min = 1, max = 1024), regex(pattern = r"^/"))]
     pub mount_path: String,
-    /// Path within the volume.
+    /// A path within the volume to mount instead of the volume's root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub sub_path: Option<String>,

@@ -12,95 +12,98 @@ use serde::{Deserialize, Serialize};
 
 use super::pod::PodOverrides;
 
-/// The most pools of a cluster.
+/// The maximum number of pools in a cluster.
 pub const MAX_POOLS: usize = 16;
 
-/// Broker groups with consecutive numbers, and what they have instead of the settings of
+/// A range of consecutively numbered broker groups, with settings that override those in
 /// spec.broker.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerPoolSpec {
-    /// Name of the pool, for the status. No object is named after it.
+    /// The name of the pool, which is shown in the status. No Kubernetes object is named after the
+    /// pool.
     #[schemars(
         length(min = 1, max = 32),
         regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$")
     )]
     pub name: String,
-    /// The number of its first broker group. A group keeps its name, queues and messages in
-    /// whichever pool has its number.
+    /// The group number of the pool's first broker group. A group that moves to another pool keeps
+    /// its name, queues and messages.
     #[serde(default)]
     #[schemars(range(min = 0, max = 998))]
     pub first_group: i32,
-    /// Number of its broker groups. One pool may leave it out; it has spec.broker.groups, so
-    /// `kubectl scale` and autoscalers change this pool.
+    /// The number of broker groups in the pool. One pool may omit this field. That pool takes its
+    /// size from spec.broker.groups, so it is the pool that `kubectl scale` and autoscalers resize.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 999))]
     pub groups: Option<i32>,
-    /// The volumes of its brokers.
+    /// The volumes of the pool's brokers. Fields that you omit are taken from spec.broker.storage.
     #[serde(default)]
     pub storage: PoolStorageSpec,
-    /// Replaces spec.broker.resources.
+    /// Resource requests and limits of the pool's brokers. They replace spec.broker.resources.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
-    /// Where its pods run.
+    /// Where the pool's pods run. Each field replaces the same field of spec.broker.pod.
     #[serde(default)]
     pub pod: PoolPlacementSpec,
 }
 
 impl BrokerPoolSpec {
-    /// The numbers of its groups. `scaled` is their count if the pool has none of its own.
-    pub(crate) fn numbers(&self, scaled: i32) -> Range<i32> {
-        self.first_group
-            ..self
-                .first_group
-                .saturating_add(self.groups.unwrap_or(scaled))
+    /// Returns the pool's group numbers. `scaled_count` is the number of groups to use if the pool
+    /// does not set `groups`.
+    pub(crate) fn numbers(&self, scaled_count: i32) -> Range<i32> {
+        let count = self.groups.unwrap_or(scaled_count);
+        self.first_group..self.first_group.saturating_add(count)
     }
 }
 
-/// The volumes of a pool. What is left out is as in spec.broker.storage.
+/// The volumes of a pool. Omitted fields are taken from spec.broker.storage.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct PoolStorageSpec {
-    /// Size, as in Kubernetes (20Gi). Volumes grow while the pods run, and cannot shrink.
+    /// The size of each volume, as a Kubernetes quantity such as 20Gi. Volumes are expanded while
+    /// the pods run, and cannot shrink.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 24),
         regex(pattern = r"^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$")
     )]
     pub size: Option<String>,
-    /// Storage class. Brokers that have volumes of another class get new ones, one after the other,
-    /// and copy everything from their masters. This needs mode dledger or spec.broker.failover.
+    /// The storage class of the volumes. Brokers whose volumes have a different class get new
+    /// volumes, one broker at a time, and copy all data from their masters. Such a change requires
+    /// mode dledger or spec.broker.failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub storage_class_name: Option<String>,
 }
 
-/// Where the pods of a pool run. Each field replaces that of spec.broker.pod.
+/// Where the pods of a pool run. Each field replaces the same field of spec.broker.pod.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct PoolPlacementSpec {
-    /// Labels that the nodes must have.
+    /// The labels that a node must have to run the pool's pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("maxProperties" = 64))]
     pub node_selector: Option<BTreeMap<String, String>>,
-    /// Also replaces the default affinity, which antiAffinity describes.
+    /// The affinity of the pool's pods. It replaces spec.broker.pod.affinity, and also the rules
+    /// that the operator derives from antiAffinity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Affinity>,
-    /// Tolerations for taints of the nodes.
+    /// The tolerations of the pool's pods for node taints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub tolerations: Option<Vec<Toleration>>,
 }
 
 impl PoolPlacementSpec {
-    /// These settings of all brokers, with the fields that this pool replaces.
+    /// Returns the pod settings that all brokers share, with this pool's overrides applied.
     pub(crate) fn applied_to(&self, shared: &PodOverrides) -> PodOverrides {
-        let own = self.clone();
+        let pool = self.clone();
         let shared = shared.clone();
         PodOverrides {
-            node_selector: own.node_selector.unwrap_or(shared.node_selector),
-            affinity: own.affinity.or(shared.affinity),
-            tolerations: own.tolerations.unwrap_or(shared.tolerations),
+            node_selector: pool.node_selector.unwrap_or(shared.node_selector),
+            affinity: pool.affinity.or(shared.affinity),
+            tolerations: pool.tolerations.unwrap_or(shared.tolerations),
             ..shared
         }
     }

@@ -4,33 +4,34 @@ use protocol::quota::{Quota, QuotaKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Limits on each broker. What is not named has no limit.
+/// Limits that each broker enforces separately. An omitted field means no limit.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
-// Otherwise server-side apply makes it null when its last field goes.
+// Without `atomic`, server-side apply sets the object to null when its last field is removed.
 #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct QuotaSpec {
-    /// Messages a second that producers may send.
+    /// The maximum number of messages per second that producers may send.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub messages_in_per_second: Option<i64>,
-    /// Bytes a second that producers may send.
+    /// The maximum number of bytes per second that producers may send.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub bytes_in_per_second: Option<i64>,
-    /// Messages a second that consumers may get.
+    /// The maximum number of messages per second that consumers may receive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub messages_out_per_second: Option<i64>,
-    /// Bytes a second that consumers may get.
+    /// The maximum number of bytes per second that consumers may receive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub bytes_out_per_second: Option<i64>,
-    /// Connections that may send or consume.
+    /// The maximum number of connections that may send or consume messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub connections: Option<i64>,
-    /// Pulls and pops that may wait. A push consumer has one for each queue.
+    /// The maximum number of pull and pop requests that may wait for messages at the same time. A
+    /// push consumer keeps one such request open for each queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub waiting_polls: Option<i64>,
@@ -52,24 +53,26 @@ impl From<&QuotaSpec> for Quota {
     }
 }
 
-/// Limits of a consumer group on each broker. What is not named has no limit.
+/// Limits for a consumer group, which each broker enforces separately. An omitted field means no
+/// limit.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct ConsumerQuotaSpec {
-    /// Messages a second that its consumers may get.
+    /// The maximum number of messages per second that the group's consumers may receive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub messages_out_per_second: Option<i64>,
-    /// Bytes a second that its consumers may get.
+    /// The maximum number of bytes per second that the group's consumers may receive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub bytes_out_per_second: Option<i64>,
-    /// Connections that may consume.
+    /// The maximum number of connections that may consume messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub connections: Option<i64>,
-    /// Pulls and pops that may wait. A push consumer has one for each queue.
+    /// The maximum number of pull and pop requests that may wait for messages at the same time. A
+    /// push consumer keeps one such request open for each queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub waiting_polls: Option<i64>,

@@ -1,4 +1,4 @@
-//! `RocketBackup`: a backup of a whole RocketCluster, made on request.
+//! `RocketBackup`: an on-demand backup of a whole RocketCluster.
 
 // KubeSchema derives the schema from a copy of each struct inside a function.
 #![expect(unreachable_pub)]
@@ -21,7 +21,7 @@ use super::status::MAX_CONDITIONS;
     kind = "RocketBackup",
     plural = "rocketbackups",
     namespaced,
-    doc = "A backup of all broker groups of a RocketCluster. A new cluster can begin with it (bootstrap.restore.backup).",
+    doc = "An on-demand backup of all broker groups of a RocketCluster. To restore it, create a new cluster that names it in bootstrap.restore.backup.",
     status = "RocketBackupStatus",
     derive = "PartialEq",
     cel,
@@ -36,14 +36,15 @@ use super::status::MAX_CONDITIONS;
 )]
 #[x_kube(
     validation = Rule::new("!has(self.keep) || !self.keep.startsWith('0')").field_path(".keep")
-        .message("spec.keep must be longer than 0; without it, the backup is kept for ever"),
+        .message("spec.keep must be greater than 0; to keep the backup forever, omit the field"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketBackupSpec {
-    /// The RocketCluster, in the same namespace. It must have broker.backup.
+    /// The RocketCluster to back up. It must be in the same namespace, and must have
+    /// spec.broker.backup set.
     pub cluster_ref: LocalClusterReference,
-    /// How long the backup is kept, for example 30d. Then the operator deletes this object.
-    /// Default: for ever.
+    /// How long the backup is kept, for example 30d. After this time, the operator deletes this
+    /// RocketBackup. Default: forever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<DurationSpec>,
 }
@@ -52,39 +53,40 @@ pub struct RocketBackupSpec {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct RocketBackupStatus {
-    /// The generation of the spec to which this status belongs; -1 until the operator has looked at
-    /// it.
+    /// The generation of the spec that this status describes. It is -1 until the operator has
+    /// processed the resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// How far the backup is.
+    /// The progress of the backup. Pending means that the backup cannot start yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<BackupPhase>,
-    /// When it was complete.
+    /// The time at which the backup was completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub completed_at: Option<Time>,
-    /// When it may be deleted.
+    /// The time after which the backup may be deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Time>,
-    /// The sum of all broker groups. Other backups share most of it.
+    /// The total size of the backup across all broker groups, in bytes. Most of this data is shared
+    /// with other backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<i64>,
-    /// One row for each broker group that is saved.
+    /// One entry for each broker group that has been backed up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_GROUPS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub broker_groups: Vec<BrokerGroupBackupStatus>,
-    /// Conditions: Ready, which is true when the backup is complete and otherwise says what is
-    /// missing; and until then, Reconciling.
+    /// The Ready condition is true when the backup is complete. Until then, its message says what
+    /// is missing, and the Reconciling condition is also listed.
     #[serde(default)]
     #[schemars(length(max = MAX_CONDITIONS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
 }
 
-/// How far a backup is.
+/// The progress of a backup.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupPhase {
-    /// It cannot begin.
+    /// The backup cannot start yet.
     Pending,
     Running,
     Completed,
@@ -95,12 +97,12 @@ pub enum BackupPhase {
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct BrokerGroupBackupStatus {
-    /// The broker name.
+    /// The broker name of the group.
     pub name: String,
-    /// The pod that made it.
+    /// The pod that created the group's backup.
     pub pod: String,
-    /// The time whose state it has.
+    /// The point in time that the group's backup captures.
     pub time: Time,
-    /// Its size.
+    /// The size of the group's backup, in bytes.
     pub size_bytes: i64,
 }

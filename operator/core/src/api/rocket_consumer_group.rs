@@ -20,18 +20,18 @@ use super::rocket_cluster::VolumeRetentionPolicy;
     kind = "RocketConsumerGroup",
     plural = "rocketconsumergroups",
     namespaced,
-    doc = "A consumer group of a RocketCluster. It exists on every broker group.",
+    doc = "A consumer group of a RocketCluster. The operator creates it on every broker group.",
     status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
     printcolumn(name = "Group", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
-    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups that have the consumer group as requested"),
+    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups on which the consumer group matches its spec"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("has(self.spec.group) || !self.metadata.name.contains('.')")
-        .message("metadata.name is no name for a consumer group, which has no '.': set spec.group"),
+        .message("metadata.name is not a valid consumer group name, because it contains '.': set spec.group"),
     validation = Rule::new("(has(self.spec.group) ? self.spec.group : self.metadata.name) == (has(oldSelf.spec.group) ? oldSelf.spec.group : oldSelf.metadata.name)")
         .message("spec.group cannot be changed, because offsets do not move to another group: create another RocketConsumerGroup"),
 )]
@@ -41,41 +41,43 @@ use super::rocket_cluster::VolumeRetentionPolicy;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketConsumerGroupSpec {
-    /// The RocketCluster. Cannot be changed.
+    /// The RocketCluster in which the consumer group is created. It cannot be changed.
     pub cluster_ref: ClusterReference,
-    /// The name of the consumer group. Default: metadata.name. Cannot be changed.
+    /// The name of the consumer group in RocketMQ. It cannot be changed. Default: metadata.name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub group: Option<String>,
     /// Whether the group may consume. Default: true for a new group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub enabled: Option<bool>,
-    /// Whether its consumers may use the broadcasting mode. Default: true for a new group.
+    /// Whether the group's consumers may use broadcasting mode. Default: true for a new group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broadcasting: Option<bool>,
-    /// Whether 5.x clients get the messages of a queue in order. Default: false for a new group.
+    /// Whether RocketMQ 5.x clients receive the messages of each queue in order. Default: false for
+    /// a new group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordered: Option<bool>,
-    /// After so many repetitions a message that fails goes to the dead-letter topic. Default: 16
-    /// for a new group.
+    /// The number of times that a failed message is redelivered before it is moved to the
+    /// dead-letter topic. Default: 16 for a new group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 1_000_000))]
     pub max_retries: Option<i32>,
-    /// Number of queues for messages that are repeated, in each broker group. Default: 1 for a new
-    /// group.
+    /// The number of retry queues in each broker group. Retry queues hold the messages that are
+    /// waiting for redelivery. Default: 1 for a new group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 65536))]
     pub retry_queues: Option<i32>,
-    /// Makes this a group of lite consumers. Without this field, brokers keep the lite settings
-    /// that the group has.
+    /// Configures the group to consume lite topics. If you omit this field, the brokers keep the
+    /// group's existing lite settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lite: Option<LiteConsumerSpec>,
-    /// Limits on each broker, for all members and topics together. `{}` removes all limits; without
-    /// this field, brokers keep those that they have.
+    /// Limits for the whole group across all its topics. Each broker enforces them separately. Set
+    /// `quota: {}` to remove all limits. If you omit this field, the brokers keep the existing
+    /// limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<ConsumerQuotaSpec>,
-    /// Whether the group, its offsets, and its messages to be repeated are kept when this object is
-    /// deleted.
+    /// Whether the consumer group, its offsets and its retry messages are kept when this resource
+    /// is deleted.
     #[serde(default)]
     pub when_deleted: VolumeRetentionPolicy,
 }
@@ -84,23 +86,29 @@ pub struct RocketConsumerGroupSpec {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct LiteConsumerSpec {
-    /// The parent of the lite topics: the name in RocketMQ of a topic with messageType Lite.
+    /// The RocketMQ name of the parent topic of the lite topics. The parent must have the
+    /// messageType Lite.
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub topic: String,
-    /// What happens if several clients subscribe to one lite topic. Default: Shared.
+    /// What happens if several clients subscribe to the same lite topic. With Shared, each message
+    /// goes to one of the clients. With Exclusive, the newest subscriber receives all messages, and
+    /// the others lose their subscription. Default: Shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<LiteSubscriptionModel>,
-    /// Whether clients get the messages of all lite topics, without subscriptions.
+    /// If true, clients receive the messages of all lite topics of the parent without subscribing
+    /// to them.
     #[serde(default)]
     pub wildcard: bool,
-    /// Limit of the subscriptions of one client. Default: 2000.
+    /// The maximum number of lite topics to which one client may subscribe. Default: 2000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub max_subscriptions_per_client: Option<i32>,
-    /// Whether a client that takes an exclusive subscription over begins at the first message.
+    /// If true, a client that takes over an exclusive subscription starts at the first message of
+    /// the lite topic.
     #[serde(default)]
     pub reset_on_takeover: bool,
-    /// Whether the next subscriber begins at the first message after a client has unsubscribed.
+    /// If true, after a client unsubscribes from a lite topic, the next subscriber starts at the
+    /// first message.
     #[serde(default)]
     pub reset_on_unsubscribe: bool,
 }
@@ -108,7 +116,7 @@ pub struct LiteConsumerSpec {
 /// What happens if several clients of a group subscribe to one lite topic.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LiteSubscriptionModel {
-    /// Each message goes to one of them.
+    /// Each message goes to one of the subscribers.
     Shared,
     /// The newest subscriber gets all messages, and the others lose their subscription.
     Exclusive,

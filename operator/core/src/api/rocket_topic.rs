@@ -21,18 +21,18 @@ use super::rocket_cluster::VolumeRetentionPolicy;
     kind = "RocketTopic",
     plural = "rockettopics",
     namespaced,
-    doc = "A topic of a RocketCluster. It exists on every broker group.",
+    doc = "A topic of a RocketCluster. The operator creates it on every broker group.",
     status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
     printcolumn(name = "Topic", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
-    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups that have the topic as requested"),
+    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups on which the topic matches its spec"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("has(self.spec.topic) || (size(self.metadata.name) <= 127 && !self.metadata.name.contains('.'))")
-        .message("metadata.name is no name for a topic, which has at most 127 characters and no '.': set spec.topic"),
+        .message("metadata.name is not a valid topic name, because it is longer than 127 characters or contains '.': set spec.topic"),
     validation = Rule::new("(has(self.spec.topic) ? self.spec.topic : self.metadata.name) == (has(oldSelf.spec.topic) ? oldSelf.spec.topic : oldSelf.metadata.name)")
         .message("spec.topic cannot be changed, because messages do not move to another topic: create another RocketTopic"),
 )]
@@ -48,44 +48,52 @@ use super::rocket_cluster::VolumeRetentionPolicy;
     validation = Rule::new("!has(self.topic) || !(self.topic.startsWith('%RETRY%') || self.topic.startsWith('%DLQ%'))").field_path(".topic")
         .message("topics that begin with %RETRY% or %DLQ% belong to consumer groups, and brokers create them: choose another name"),
     validation = Rule::new("!has(self.topic) || !(self.topic.startsWith('rmq_sys_') || self.topic.startsWith('RMQ_SYS_') || self.topic in ['TBW102', 'SCHEDULE_TOPIC_XXXX', 'BenchmarkTest', 'OFFSET_MOVED_EVENT', 'SELF_TEST_TOPIC', 'TRANS_CHECK_MAX_TIME_TOPIC'])").field_path(".topic")
-        .message("this name belongs to a topic that brokers use themselves: choose another name"),
+        .message("this name is reserved for a system topic that brokers use themselves: choose another name"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketTopicSpec {
-    /// The RocketCluster. Cannot be changed.
+    /// The RocketCluster in which the topic is created. It cannot be changed.
     pub cluster_ref: ClusterReference,
-    /// The name of the topic. Default: metadata.name. Cannot be changed.
+    /// The name of the topic in RocketMQ. It cannot be changed. Default: metadata.name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub topic: Option<String>,
-    /// Number of queues in each broker group. Default: 8 for a new topic. If it becomes smaller,
-    /// consumers still read the other queues until their messages have expired.
+    /// The number of queues in each broker group. If you reduce the number, consumers can still
+    /// read the removed queues until their messages expire. Default: 8 for a new topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65536))]
     pub queues: Option<i32>,
-    /// What clients may do. Default: ReadWrite for a new topic.
+    /// Whether clients may send to the topic, consume from it, or both. Default: ReadWrite for a
+    /// new topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permission: Option<TopicPermission>,
-    /// The kind of messages, which 5.x clients and tools check. Lite makes the topic a parent of
-    /// lite topics.
+    /// The type of the topic's messages. RocketMQ 5.x clients and tools check this type. The type
+    /// Lite makes the topic a parent of lite topics.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message_type: Option<MessageType>,
-    /// Among which queues a message group of gRPC clients gets its own. A change moves most groups.
-    /// Default: Cluster for a new topic; an existing one stays as it is.
+    /// How the message groups of gRPC clients are assigned to queues. With Cluster, the queue is
+    /// chosen from the queues of all broker groups. With Broker, the producer chooses a broker
+    /// group, which then chooses one of its own queues. Changing this field moves most message
+    /// groups to a different queue. Default: Cluster for a new topic; an existing topic keeps its
+    /// setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order_placement: Option<OrderPlacement>,
-    /// A lite topic is removed so long after its last message, even if that is unread. It is
-    /// rounded up to minutes, and at most 30d. 0s keeps them all. Default: 0s for a new topic.
+    /// How long after its last message a lite topic is removed, even if that message has not been
+    /// consumed. The value is rounded up to whole minutes, and the maximum is 30d. With 0s, lite
+    /// topics never expire. Default: 0s for a new topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lite_topic_expiration: Option<DurationSpec>,
-    /// What happens to old messages. Default: Delete. Cannot be changed.
+    /// What happens to old messages. With Delete, they are deleted when they expire. With
+    /// Compaction, the newest message of each key is kept. The policy cannot be changed. Default:
+    /// Delete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cleanup_policy: Option<CleanupPolicy>,
-    /// Limits on each broker, for all clients of the topic together. `{}` removes all limits;
-    /// without this field, brokers keep those that they have.
+    /// Limits for all clients of the topic together. Each broker enforces them separately. Set
+    /// `quota: {}` to remove all limits. If you omit this field, the brokers keep the existing
+    /// limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<QuotaSpec>,
-    /// Whether the topic and its messages are kept when this object is deleted.
+    /// Whether the topic and its messages are kept when this resource is deleted.
     #[serde(default)]
     pub when_deleted: VolumeRetentionPolicy,
 }
@@ -110,19 +118,19 @@ pub enum MessageType {
     Lite,
 }
 
-/// Among which queues a message group gets its own.
+/// The set of queues from which the queue of a message group is chosen.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderPlacement {
-    /// Those of all broker groups, whatever the language of the producer.
+    /// The queues of all broker groups, regardless of the producer's programming language.
     Cluster,
-    /// Those of the broker group that the producer chooses.
+    /// The queues of the broker group that the producer chooses.
     Broker,
 }
 
 /// What happens to old messages.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CleanupPolicy {
-    /// They are deleted after some time.
+    /// Messages are deleted when they expire.
     Delete,
     /// The newest message of each key is kept.
     Compaction,

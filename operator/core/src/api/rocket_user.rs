@@ -21,7 +21,7 @@ use super::security::RenewalSpec;
     kind = "RocketUser",
     plural = "rocketusers",
     namespaced,
-    doc = "A user of a RocketCluster, with permissions. The name and the password are in a Secret.",
+    doc = "A user of a RocketCluster, with its permissions. The operator writes the username and the password to a Secret.",
     status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
@@ -29,15 +29,15 @@ use super::security::RenewalSpec;
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
     printcolumn(name = "User", type_ = "string", json_path = ".status.name"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
-    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups that have the user as requested"),
+    printcolumn(name = "Groups", type_ = "integer", json_path = ".status.readyBrokerGroups", description = "broker groups on which the user matches its spec"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("(has(self.spec.user) ? self.spec.user : self.metadata.name) == (has(oldSelf.spec.user) ? oldSelf.spec.user : oldSelf.metadata.name)")
         .message("spec.user cannot be changed, because clients sign in with it: create another RocketUser"),
     validation = Rule::new("!((has(self.spec.user) ? self.spec.user : self.metadata.name).matches('^(admin|rocketcluster(-[0-9]+)?)$'))")
-        .message("admin and rocketcluster are users of the RocketCluster itself: choose another name with spec.user"),
+        .message("the user names admin and rocketcluster are reserved for the RocketCluster itself: choose another name with spec.user"),
     validation = Rule::new("!has(self.spec.passwordSecretRef) || self.spec.passwordSecretRef.name != (has(self.spec.bindingSecretRef) ? self.spec.bindingSecretRef.name : self.metadata.name + '-rocketmq-user')")
-        .message("spec.passwordSecretRef names the Secret that the operator writes: give one of the two another name"),
+        .message("spec.passwordSecretRef names the Secret that the operator writes: use different names for the password Secret and the binding Secret"),
 )]
 #[x_kube(
     validation = Rule::new("self.clusterRef == oldSelf.clusterRef").field_path(".clusterRef")
@@ -45,66 +45,69 @@ use super::security::RenewalSpec;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketUserSpec {
-    /// The RocketCluster. It needs spec.security.authentication. Cannot be
-    /// changed.
+    /// The RocketCluster in which the user is created. The cluster must have
+    /// spec.security.authentication set. The reference cannot be changed.
     pub cluster_ref: ClusterReference,
-    /// The name of the user. Default: metadata.name. Cannot be changed.
+    /// The name of the user in RocketMQ. It cannot be changed. Default: metadata.name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[a-zA-Z0-9._-]+$"))]
     pub user: Option<String>,
-    /// Topics to which the user may send. A name may end with *, for all topics that begin like
-    /// this.
+    /// The topics to which the user may send messages. A name that ends with `*` matches all topics
+    /// with that prefix.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
         inner(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]*[*]?$"))
     )]
     pub publish: Vec<String>,
-    /// Topics that the user may consume, with a consumer group of consumerGroups. Names may end
-    /// with *.
+    /// The topics that the user may consume, using one of the groups in consumerGroups. A name that
+    /// ends with `*` matches all topics with that prefix.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
         inner(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]*[*]?$"))
     )]
     pub consume: Vec<String>,
-    /// Consumer groups that the user may use. Names may end with *.
+    /// The consumer groups that the user may use. A name that ends with `*` matches all groups with
+    /// that prefix.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
         inner(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]*[*]?$"))
     )]
     pub consumer_groups: Vec<String>,
-    /// Other permissions, one for each resource. It replaces what the lists above say about this
-    /// resource.
+    /// Additional permissions, with one entry for each resource. An entry replaces what publish,
+    /// consume and consumerGroups grant for the same resource.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
         extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["resource"])
     )]
     pub permissions: Vec<UserPermission>,
-    /// Whether the user may do everything.
+    /// If true, the user has all permissions.
     #[serde(default)]
     pub super_user: bool,
-    /// Limits on each broker, for all topics together. `{}` removes all limits;
-    /// without this field, brokers keep those that they have.
+    /// Limits for the user across all topics. Each broker enforces them separately. Set `quota: {}`
+    /// to remove all limits. If you omit this field, the brokers keep the existing limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<QuotaSpec>,
-    /// A Secret of yours with the password. The operator waits for it, and never creates or changes
-    /// it. Default: the operator makes a password.
+    /// Your own Secret that contains the user's password. The operator waits until this Secret
+    /// exists, and never creates or changes it. Default: the operator generates a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_secret_ref: Option<PasswordSecretReference>,
-    /// The Secret that the operator writes for the application: username, password, addresses and
-    /// certificates. Default: NAME-rocketmq-user.
+    /// The Secret that the operator writes for the application. It contains the username, the
+    /// password, the cluster's addresses and the certificates. Default: NAME-rocketmq-user, where
+    /// NAME is the name of this resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub binding_secret_ref: Option<SecretReference>,
-    /// A new password, while the old one stays valid for some time. It comes with a new username
-    /// in the Secret: NAME@GENERATION.
+    /// Renews the user's password, while the old password stays valid for an overlap period. The
+    /// new password comes with a new username of the form NAME@GENERATION, which is also written to
+    /// the Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub password_renewal: Option<RenewalSpec>,
-    /// Whether the Secret also has a client certificate, in tls.crt and tls.key. The cluster needs
-    /// the operator's own CA.
+    /// If true, the user's Secret also contains a client certificate, in tls.crt and tls.key. This
+    /// requires a cluster whose certificates are issued by the operator's own CA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub client_certificate: bool,
 }
@@ -113,26 +116,29 @@ pub struct RocketUserSpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct UserPermission {
-    /// Topic:name, Group:name or Cluster:name, with * at the end for all names that begin like
-    /// this; or * for everything.
+    /// The resource to which the permission applies, written as `Topic:name`, `Group:name` or
+    /// `Cluster:name`. A name that ends with `*` matches all names with that prefix. A single `*`
+    /// matches all resources.
     #[schemars(
         length(min = 1, max = 262),
         regex(pattern = r"^([*]|(Topic|Group|Cluster):[%|a-zA-Z0-9_-]*[*]?)$")
     )]
     pub resource: String,
-    /// What is allowed or denied.
+    /// The actions that the permission allows or denies.
     #[schemars(length(min = 1, max = 8))]
     pub actions: Vec<UserAction>,
-    /// Of two permissions for a request, the more specific one decides.
+    /// Whether the actions are allowed or denied. If two permissions match a request, the more
+    /// specific permission applies.
     #[serde(default)]
     pub decision: PermissionDecision,
-    /// Addresses and networks (10.0.0.0/8) from which the permission counts. Default: all.
+    /// The client IP addresses or networks to which the permission applies, such as 10.0.0.0/8.
+    /// Default: all addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 50)))]
     pub source_ips: Vec<String>,
 }
 
-/// An action, with upstream's name.
+/// An ACL action, named as in Apache RocketMQ.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UserAction {
     All,
@@ -146,7 +152,7 @@ pub enum UserAction {
 }
 
 impl UserAction {
-    /// The name in the ACLs of brokers.
+    /// Returns the name of the action in the brokers' ACLs.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::All => "All",
@@ -170,7 +176,7 @@ pub enum PermissionDecision {
 }
 
 impl PermissionDecision {
-    /// The name in the ACLs of brokers.
+    /// Returns the name of the decision in the brokers' ACLs.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Allow => "Allow",

@@ -8,25 +8,25 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What does not keep a broker group from being removed. A group goes when its messages have been
-/// read.
+/// Exceptions to the rule that a broker group is removed only after its messages have been
+/// consumed.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ScaleInSpec {
-    /// Consumer groups that will not come back. What they have not read on the removed brokers is
-    /// lost to them.
+    /// Consumer groups that are no longer in use, and that the removal should not wait for. These
+    /// groups lose their unconsumed messages on the removed brokers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub ignored_consumer_groups: Vec<String>,
-    /// Topics that no consumer group reads, for example dead-letter topics (%DLQ%orders), whose
-    /// messages are not needed.
+    /// Topics that no consumer group reads and whose messages may be discarded, for example
+    /// dead-letter topics such as %DLQ%orders.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub ignored_topics: Vec<String>,
-    /// Broker groups (broker-2) whose master is gone for good. They are removed without it, and
-    /// consumers lose what they have not read there. The master must have been absent for five
-    /// minutes. An entry no longer counts once its group has had a working master or was created
-    /// again.
+    /// The names of broker groups whose master is permanently lost, such as broker-2. These groups
+    /// are removed without being drained, so their unconsumed messages are lost. The master must
+    /// have been absent for five minutes. An entry stops taking effect once its group has had a
+    /// working master again, or was recreated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub lost_broker_groups: Vec<String>,
@@ -36,27 +36,28 @@ pub struct ScaleInSpec {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ScaleInStatus {
-    /// Broker name of the group.
+    /// The broker name of the group that is being removed.
     pub group: String,
-    /// What is being done.
+    /// The current step of the removal.
     pub step: ScaleInStep,
-    /// How many messages still have to be read or delivered, if the group reports it. The number is
-    /// rounded up to two significant digits.
+    /// The number of messages that still have to be consumed or delivered, if the group reports it.
+    /// The number is rounded up to two significant digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub messages: Option<i64>,
     /// What the step is waiting for.
     pub message: String,
-    /// When the step began or that number fell last.
+    /// The time of the last progress, which is when the step started or when `messages` last
+    /// decreased.
     pub progressed: Time,
 }
 
 /// A step of the removal of a broker group.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScaleInStep {
-    /// Its topics and consumer groups are created on the groups that stay.
+    /// The group's topics and consumer groups are being created on the remaining groups.
     MovingTopics,
-    /// It takes no new messages, and consumers read the rest.
+    /// The group accepts no new messages, and consumers read the remaining ones.
     Draining,
-    /// Its objects are deleted.
+    /// The group's Kubernetes objects are being deleted.
     Removing,
 }

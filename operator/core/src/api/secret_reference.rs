@@ -1,12 +1,13 @@
-//! The one way in which the API refers to a Secret.
+//! References to Kubernetes Secrets, as the whole API writes them.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-// A doc comment would become part of the description of each field.
+// This type has no doc comment, which would be added to the description of every field that uses
+// it.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 pub struct SecretReference {
-    /// The name of a Secret in the namespace of this object.
+    /// The name of a Secret in the same namespace as this resource.
     #[schemars(
         length(min = 1, max = 253),
         regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
@@ -16,13 +17,13 @@ pub struct SecretReference {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 pub struct PasswordSecretReference {
-    /// The name of a Secret in the namespace of this object.
+    /// The name of a Secret in the same namespace as this resource.
     #[schemars(
         length(min = 1, max = 253),
         regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
     )]
     pub name: String,
-    /// The key with the password.
+    /// The key in the Secret that holds the password.
     #[serde(default = "password_key")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[-._a-zA-Z0-9]+$"))]
     pub key: String,

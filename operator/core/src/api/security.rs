@@ -14,24 +14,28 @@ use super::secret_reference::SecretReference;
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct SecuritySpec {
-    /// Users and permissions; `authentication: {}` is enough. The Secret NAME-rocketmq-admin has
-    /// the first user, who may do everything. Default: everybody may do everything.
+    /// Enables users and permissions. Set `authentication: {}` to use the default settings. The
+    /// Secret NAME-rocketmq-admin, where NAME is the name of the RocketCluster, holds the first
+    /// user, who has all permissions. Default: every client has full access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub authentication: Option<AuthenticationSpec>,
-    /// TLS for clients and between the servers; `tls: {}` is enough. Default: servers also accept
-    /// TLS, with certificates that nobody can check.
+    /// Enables TLS for clients and between the servers. Set `tls: {}` to use the default settings.
+    /// Default: the servers accept plaintext, and also TLS with certificates that clients cannot
+    /// verify.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub tls: Option<TlsSpec>,
-    // The renewals are outside of the atomic objects, so that a patch of one does not take the
-    // whole object from its field manager.
-    /// With `authentication`: the renewal of the password for the brokers' requests to each other.
-    /// The pods restart one by one, and clients notice nothing.
+    // The renewals are kept outside the atomic objects above, so that patching a renewal does not
+    // take the ownership of a whole object from its field manager.
+    /// Renews the password with which the brokers authenticate to each other. This field applies
+    /// only if `authentication` is set. A renewal causes rolling restarts, and is transparent to
+    /// clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub brokers_password_renewal: Option<BrokersPasswordRenewalSpec>,
-    /// With `tls`: the renewal of the operator's own authority. It also begins by itself, a year
-    /// before the authority expires. No pod restarts.
+    /// Renews the operator's own certificate authority (CA). This field applies only if `tls` is
+    /// set. A renewal also starts automatically one year before the CA expires. No pods are
+    /// restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_renewal: Option<RenewalSpec>,
 }
@@ -40,8 +44,8 @@ pub struct SecuritySpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct AuthenticationSpec {
-    /// Enforcing (the default): brokers refuse requests without a user or without the permission.
-    /// Permissive: users exist, and nothing is refused yet.
+    /// With Enforcing (the default), brokers reject requests that are not authenticated or that
+    /// lack the required permission. With Permissive, users exist, but no request is rejected yet.
     #[serde(default)]
     pub mode: SecurityEnforcementMode,
 }
@@ -50,17 +54,18 @@ pub struct AuthenticationSpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct TlsSpec {
-    /// Enforcing (the default): servers refuse clients without TLS. Permissive: they accept both,
-    /// for a cluster whose clients do not all use TLS yet. The servers check each other's
-    /// certificates in both modes.
+    /// With Enforcing (the default), servers reject clients that do not use TLS. With Permissive,
+    /// they accept clients with and without TLS, which helps while you move clients to TLS. In both
+    /// modes, the servers verify each other's certificates.
     #[serde(default)]
     pub mode: SecurityEnforcementMode,
-    /// A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Default: the operator
-    /// makes certificates with an authority of its own, in the Secret NAME-rocketmq-tls.
+    /// A Secret with the keys tls.crt, tls.key and ca.crt, in the format that cert-manager writes.
+    /// Default: the operator issues certificates from its own CA and stores them in the Secret
+    /// NAME-rocketmq-tls, where NAME is the name of the RocketCluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretReference>,
-    /// Whether clients also need a certificate of the same authority. This takes effect with mode
-    /// Enforcing.
+    /// If true, clients must present a certificate from the same CA as the servers' certificate.
+    /// This takes effect only in mode Enforcing.
     #[serde(default)]
     pub require_client_certificates: bool,
 }
@@ -68,22 +73,24 @@ pub struct TlsSpec {
 /// The highest `generation` of a [`RenewalSpec`].
 pub const MAX_RENEWAL_GENERATION: i32 = 1_000;
 
-/// The renewal of the brokers' password. The overlap lasts until all of them have restarted.
+/// The renewal of the brokers' password. The old password stays valid until all brokers have
+/// restarted.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokersPasswordRenewalSpec {
-    /// A higher number than before begins a renewal. An earlier one returns to its password.
-    #[serde(default = "first")]
+    /// Increase this number to start a renewal. Setting an earlier number returns to the password
+    /// of that generation.
+    #[serde(default = "first_generation")]
     #[schemars(range(min = 1, max = MAX_RENEWAL_GENERATION))]
     pub generation: i32,
 }
 
 impl SecuritySpec {
-    /// The generation of the brokers' password.
+    /// Returns the generation of the brokers' password.
     pub(crate) fn brokers_password(&self) -> i32 {
-        let renewal = self
-            .brokers_password_renewal
-            .filter(|_| self.authentication.is_some());
-        renewal.map_or(first(), |renewal| renewal.generation)
+        match self.brokers_password_renewal {
+            Some(renewal) if self.authentication.is_some() => renewal.generation,
+            _ => first_generation(),
+        }
     }
 }
 
@@ -92,12 +99,13 @@ impl SecuritySpec {
 #[x_kube(validation = RenewalSpec::OVERLAP.rule("overlap"))]
 #[serde(rename_all = "camelCase")]
 pub struct RenewalSpec {
-    /// A higher number than before begins a renewal.
-    #[serde(default = "first")]
+    /// Increase this number to start a renewal.
+    #[serde(default = "first_generation")]
     #[schemars(range(min = 1, max = MAX_RENEWAL_GENERATION))]
     pub generation: i32,
-    /// The time that clients get to take over what is new; at most 90d. 0s revokes the old
-    /// credential. Default: 7d for a password; 30d for each of the two waits of an authority.
+    /// How long clients have to switch to the new credential. The maximum is 90d, and 0s revokes
+    /// the old credential. A CA renewal waits this long twice: before it starts to use the new CA,
+    /// and before it stops trusting the old CA. Default: 7d for a password, 30d for a CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlap: Option<DurationSpec>,
 }
@@ -112,13 +120,13 @@ impl RenewalSpec {
 impl Default for RenewalSpec {
     fn default() -> Self {
         Self {
-            generation: first(),
+            generation: first_generation(),
             overlap: None,
         }
     }
 }
 
-/// Whether something is only possible, or required.
+/// Whether a security feature is optional for clients or required.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SecurityEnforcementMode {
     Permissive,
@@ -126,6 +134,6 @@ pub enum SecurityEnforcementMode {
     Enforcing,
 }
 
-fn first() -> i32 {
+fn first_generation() -> i32 {
     1
 }

@@ -1,7 +1,7 @@
 //! The status of a RocketCluster, written by the operator.
 //!
-//! Nothing in it changes with traffic, and every list has a key and a bound. The rows of long lists
-//! are atomic, so that `managedFields` does not repeat each of their fields.
+//! Nothing in the status changes with traffic, and every list has a key and a maximum length. The
+//! rows of long lists are atomic, so that `managedFields` does not repeat each of their fields.
 
 use std::collections::BTreeMap;
 
@@ -17,107 +17,112 @@ use super::migration::MigrationStatus;
 use super::rocket_cluster::{MAX_GROUPS, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP};
 use super::scaling::ScaleInStatus;
 
-/// The most conditions of an object of any kind.
+/// The maximum number of conditions in a resource of any kind.
 pub const MAX_CONDITIONS: usize = 16;
-/// The most rows in `status.brokers`.
+/// The maximum number of rows in `status.brokers`.
 pub const MAX_BROKER_ROWS: usize = 200;
-/// The most rows in each of `status.waiting`, `status.migration` and `status.overrides`.
+/// The maximum number of rows in each of `status.waiting`, `status.migration` and
+/// `status.overrides`.
 pub const MAX_STATUS_ROWS: usize = 100;
 
 /// The status of a RocketCluster, written by the operator.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterStatus {
-    /// The generation of the spec to which this status belongs; -1 until the operator has looked at
-    /// it.
+    /// The generation of the spec that this status describes. It is -1 until the operator has
+    /// processed the resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Version of the operator that wrote this status.
+    /// The version of the operator that wrote this status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operator_version: Option<String>,
-    /// The oldest version of the operator whose pod settings and default images the cluster still
-    /// has. While it differs from operatorVersion, the condition UpdatePending says what the update
-    /// waits for.
+    /// The oldest operator version whose pod settings and default images the cluster still uses.
+    /// While it differs from operatorVersion, the UpdatePending condition explains what the update
+    /// is waiting for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// A fingerprint of the spec, without spec.paused, that was last carried out completely.
+    /// A hash of the last spec that the operator applied completely. The hash does not include
+    /// spec.paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied_spec_hash: Option<String>,
-    /// Conditions: Ready, Available, Progressing, Degraded, UpdatePending, SurvivesNodeLoss,
-    /// SurvivesZoneLoss; and while they are true, Reconciling, Stalled and SecurityWarning.
+    /// The conditions of the cluster are Ready, Available, Progressing, Degraded, UpdatePending,
+    /// SurvivesNodeLoss and SurvivesZoneLoss. In addition, Reconciling, Stalled and SecurityWarning
+    /// are listed while they are true.
     #[serde(default)]
     #[schemars(length(max = MAX_CONDITIONS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
-    /// The name servers and their addresses for clients.
+    /// The state of the name servers, and the addresses at which clients reach them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_servers: Option<NameServersStatus>,
-    /// Addresses for clients that speak gRPC.
+    /// The endpoint for gRPC clients, from which they discover all brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grpc: Option<GrpcEndpointStatus>,
-    /// One row for each entry of spec.listeners.
+    /// The addresses of each listener in spec.listeners.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_LISTENERS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub listeners: Vec<ListenerStatus>,
-    /// One row for each broker. If desiredBrokers is above 200, whole groups are left out: first
-    /// those whose brokers are all ready and up to date.
+    /// One entry for each broker. If desiredBrokers is greater than 200, whole groups are
+    /// omitted, starting with the groups whose brokers are all ready and up to date.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_BROKER_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["pod"]))]
     pub brokers: Vec<BrokerStatus>,
-    /// One row for each broker group, in the order of their numbers. None is left out.
+    /// One entry for each broker group, ordered by group number. This list is always complete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_GROUPS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub broker_groups: Vec<BrokerGroupStatus>,
-    /// The console, while the spec has one.
+    /// The status of the console. It is present only if the spec enables the console.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<ConsoleStatus>,
-    /// What the cluster is waiting for, with the start of each wait. Of more than 100 waits, those
-    /// for pods that do not run and the oldest ones are listed.
+    /// What the cluster is waiting for, and since when. The list holds at most 100 entries. If
+    /// there are more, it keeps the entries for pods that are not running, and the oldest entries.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["for"]))]
     pub waiting: Vec<ClusterWaitStatus>,
-    /// The removal of a broker group, while one goes on.
+    /// The progress of removing a broker group. It is present only during a removal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_in: Option<ScaleInStatus>,
-    /// One row for each broker group, while the spec has bootstrap.migration. Of more than 100
-    /// groups, those that have taken over are left out first.
+    /// The migration progress of each broker group, while bootstrap.migration is set. If there are
+    /// more than 100 groups, the groups that have already taken over are omitted first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub migration: Vec<MigrationStatus>,
-    /// What users have asked for that differs from normal operation: a paused or hibernated
-    /// cluster, fenced brokers, and annotations of pods.
+    /// The manual overrides of normal operation that are in effect: a paused or hibernated cluster,
+    /// fenced brokers, and pod annotations that control the operator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS), extend("x-kubernetes-list-type" = "set"))]
     pub overrides: Vec<String>,
-    /// Whether all brokers have run since the cluster began with a backup. From then on, an empty
-    /// volume is never filled from bootstrap.restore.
+    /// Whether all brokers have started since the cluster was restored from a backup. Once this is
+    /// true, an empty volume is never restored from bootstrap.restore again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
-    /// When a broker was last filled from a backup.
+    /// The last time that a broker was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<Time>,
-    /// The last restore drills, with broker.backup.drill.
+    /// The results of the latest restore drills, if broker.backup.drill is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_drill: Option<RestoreDrillStatus>,
-    /// The size of the largest volume of the brokers, without pools that have their own size;
-    /// spec.broker.storage cannot ask for less.
+    /// The size of the largest broker volume, excluding pools that set their own size. You cannot
+    /// set spec.broker.storage.size below this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]
     pub broker_volume_size: Option<String>,
-    /// The size of the largest volume of the name servers; the spec cannot ask for less.
+    /// The size of the largest name server volume. You cannot set spec.nameServer.storage.size
+    /// below this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]
     pub name_server_volume_size: Option<String>,
-    /// The number of broker groups that spec.broker.groups counts, without new ones that have not
-    /// opened yet.
+    /// The current number of the broker groups that spec.broker.groups controls. New groups are
+    /// counted only once they have started to accept messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<i32>,
-    /// For the scale subresource: a label selector for the first broker of each of these groups.
+    /// The label selector of the scale subresource. It selects the first broker of each group that
+    /// spec.broker.groups controls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
     /// The number of brokers that should run.
@@ -129,8 +134,8 @@ pub struct RocketClusterStatus {
     /// The number of brokers that run with the requested settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub up_to_date_brokers: Option<i32>,
-    /// The number of brokers that have everything their master has, masters included. Only for
-    /// groups with more than one broker.
+    /// The number of brokers that have caught up with their master, including the masters
+    /// themselves. It is reported only for groups with more than one broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_sync_brokers: Option<i32>,
 }
@@ -147,22 +152,22 @@ impl RocketClusterStatus {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct NameServersStatus {
-    /// Number of ready name servers.
+    /// The number of name servers that are ready.
     pub ready: i32,
-    /// Number of requested name servers.
+    /// The number of name servers that the spec requests.
     pub replicas: i32,
-    /// `name:port`, for Java clients.
+    /// The name server address for Java clients, in the form `name:port`.
     pub address: String,
-    /// `ip:port`, for any client.
+    /// The name server address in the form `ip:port`, which works with any client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_ip_address: Option<String>,
-    /// `http://name:port`, for Go clients.
+    /// The name server address for Go clients, in the form `http://name:port`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_address: Option<String>,
     /// The addresses of all name servers, separated by `;`, for tools that must reach each of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<String>,
-    /// One row for each name server.
+    /// One entry for each name server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_NAME_SERVERS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["pod"]))]
@@ -172,30 +177,31 @@ pub struct NameServersStatus {
 /// One name server.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 pub struct NameServerPodStatus {
-    /// Its pod.
+    /// The name of the name server's pod.
     pub pod: String,
-    /// Whether the pod is ready and answers the operator.
+    /// Whether the pod is ready and responds to the operator.
     pub ready: bool,
     #[serde(flatten)]
     pub placement: PodPlacement,
 }
 
-// Where a pod runs. A doc comment would become part of the description of each row.
+// Where a pod runs. This is not a doc comment, which would be added to the description of every row
+// that includes these fields.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 pub struct PodPlacement {
-    /// The node of its pod.
+    /// The node on which the pod runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The zone of that node, if it is known.
+    /// The zone of the pod's node, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
 }
 
-/// Where clients that speak gRPC (5.x) connect. They find all brokers from there.
+/// The endpoint for gRPC (5.x) clients, from which they discover all brokers.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct GrpcEndpointStatus {
-    /// `name:port`.
+    /// The address for gRPC clients, in the form `name:port`.
     pub address: String,
 }
 
@@ -204,35 +210,36 @@ pub struct GrpcEndpointStatus {
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct BrokerGroupStatus {
-    /// Broker name.
+    /// The broker name of the group.
     pub name: String,
-    /// Its pool, if the spec has or had one for it.
+    /// The pool to which the group belongs or last belonged, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// The pod that has the role of the master.
+    /// The pod that is currently the master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<String>,
-    /// The address of the master, while it is ready.
+    /// The address of the master. It is set only while the master is ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master_address: Option<String>,
-    /// The number of its brokers that should run.
+    /// The number of brokers that should run in the group.
     #[serde(default)]
     pub replicas: i32,
-    /// The number of its brokers that are ready, registered and in sync.
+    /// The number of brokers in the group that are ready, registered and in sync.
     #[serde(default)]
     pub ready_replicas: i32,
-    /// The master's election term (dledger).
+    /// The election term of the master. It is set only in mode dledger.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub term: Option<i64>,
-    /// The number of the last election (failover).
+    /// The sequence number of the last election. It is set only with failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<i64>,
-    /// The pods that may become master without a loss, including the master (failover). Only for
-    /// groups that have rows in status.brokers.
+    /// The pods that can become master without losing messages, including the current master. It is
+    /// set only with failover, and only for groups that are listed in status.brokers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_REPLICAS_PER_GROUP), extend("x-kubernetes-list-type" = "set"))]
     pub in_sync_set: Vec<String>,
-    /// The last election (failover). Only for groups that have rows in status.brokers.
+    /// The group's last election. It is set only with failover, and only for groups that are listed
+    /// in status.brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_election: Option<ElectionStatus>,
 }
@@ -243,11 +250,11 @@ pub struct BrokerGroupStatus {
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct ClusterWaitStatus {
-    /// The pod or the step that is waited for.
+    /// The pod or the step that the cluster is waiting for.
     pub r#for: String,
-    /// Start of the wait.
+    /// The time at which the wait started.
     pub since: Time,
-    /// The reason, if it is known.
+    /// The reason for the wait, if it is known.
     pub message: String,
 }
 
@@ -263,35 +270,35 @@ pub enum BrokerStatusRole {
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct BrokerStatus {
-    /// Broker name; all brokers of a group have the same.
+    /// The broker name, which all brokers of a group share.
     pub name: String,
-    /// Its pod.
+    /// The name of the broker's pod.
     pub pod: String,
-    /// Master or slave; not set while its group has no master.
+    /// The role of the broker. It is not set while the group has no master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<BrokerStatusRole>,
-    /// The broker id; 0 is the master.
+    /// The broker ID. The master has the ID 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker_id: Option<i64>,
-    /// The address given to clients.
+    /// The address that is advertised to clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The address given to the clients of each listener, by its name.
+    /// The address that is advertised to the clients of each listener, keyed by listener name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listener_addresses: BTreeMap<String, String>,
-    /// Whether the pod is ready and every name server knows the broker.
+    /// Whether the pod is ready and the broker is registered with every name server.
     pub ready: bool,
-    /// Whether every name server knows the broker under its address.
+    /// Whether the broker is registered with every name server under its current address.
     pub registered: bool,
     /// Whether the broker runs with the requested configuration, image and pod settings.
     pub up_to_date: bool,
-    /// Whether the broker follows its master and has caught up.
+    /// Whether the broker replicates from its master and has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_sync: Option<bool>,
-    /// Version of the broker.
+    /// The software version of the broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Hash of the configuration file with which the broker started.
+    /// The hash of the configuration file with which the broker started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_hash: Option<String>,
     #[serde(flatten)]

@@ -1,7 +1,7 @@
-//! Reads an object, and refuses fields of its spec that this version does not know.
+//! Deserializes a custom resource, and rejects spec fields that this version does not know.
 //!
-//! `deny_unknown_fields` cannot do this: it would appear in the schema in a form that Kubernetes
-//! refuses, and the embedded types of Kubernetes do not have it.
+//! `deny_unknown_fields` cannot do this. It would appear in the schema in a form that Kubernetes
+//! rejects, and the embedded Kubernetes types do not use it.
 
 use std::cell::OnceCell;
 
@@ -10,7 +10,7 @@ use serde::de::{DeserializeOwned, Error as _, IntoDeserializer, Visitor};
 use serde::{Deserializer, forward_to_deserialize_any};
 use serde_json::{Error, Value};
 
-/// The first field of an object that is unknown or has a wrong value.
+/// The first field of an object that is unknown or has an invalid value.
 #[derive(Debug, thiserror::Error)]
 #[error("{path}: {source}")]
 pub struct UnreadableField {
@@ -18,7 +18,8 @@ pub struct UnreadableField {
     source: Error,
 }
 
-/// Reads a custom resource. Unknown fields outside of `spec` are ignored.
+/// Deserializes a custom resource. Unknown fields are an error inside `spec`, and are ignored
+/// elsewhere.
 pub fn from_value_strict<K: DeserializeOwned>(object: &Value) -> Result<K, UnreadableField> {
     let failed = OnceCell::new();
     let root = Field {
@@ -27,15 +28,16 @@ pub fn from_value_strict<K: DeserializeOwned>(object: &Value) -> Result<K, Unrea
         failed: &failed,
     };
     K::deserialize(root).map_err(|source| {
-        let path = failed.get().and_then(|path| path.strip_prefix('.'));
-        let path = path.unwrap_or("the object").to_owned();
+        let failed_path = failed.get().and_then(|path| path.strip_prefix('.'));
+        let path = failed_path.unwrap_or("the object").to_owned();
         UnreadableField { path, source }
     })
 }
 
+/// A deserializer for a JSON value that tracks the value's path within the object.
 struct Field<'a> {
     value: &'a Value,
-    /// `.spec.broker.pod.env[0]`
+    /// The path from the root of the object, such as `.spec.broker.pod.env[0]`.
     path: String,
     /// The path of the innermost field with an error.
     failed: &'a OnceCell<String>,
@@ -51,6 +53,7 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// Records the path of this field if `result` is the first error, and returns `result`.
     fn locate<T>(self, result: Result<T, Error>) -> Result<T, Error> {
         if result.is_err() {
             self.failed.get_or_init(|| self.path);
@@ -66,7 +69,8 @@ impl<'de> Deserializer<'de> for Field<'de> {
         let path = &self.path;
         let result = match self.value {
             Value::Object(fields) => {
-                // The API server drops a `null` only where the definition has its field.
+                // Treat `null` as absent. The API server drops a `null` only for fields that the
+                // CRD declares.
                 let fields = fields
                     .iter()
                     .filter(|(_, value)| !value.is_null())
@@ -77,15 +81,16 @@ impl<'de> Deserializer<'de> for Field<'de> {
                 let items = items
                     .iter()
                     .enumerate()
-                    .map(|(at, value)| self.child(value, format!("{path}[{at}]")));
+                    .map(|(index, value)| self.child(value, format!("{path}[{index}]")));
                 SeqDeserializer::new(items).deserialize_any(visitor)
             }
             scalar => scalar.deserialize_any(visitor),
         };
+
         self.locate(result)
     }
 
-    /// A struct asks for this to skip the value of a field that it does not have.
+    /// Serde calls this method to skip the value of a field that the target struct does not have.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if self.path.starts_with(".spec.") {
             return self.locate(Err(Error::custom("unknown field")));

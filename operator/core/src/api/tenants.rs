@@ -5,48 +5,55 @@ use serde::{Deserialize, Serialize};
 
 use super::quota::QuotaSpec;
 
-/// The most tenants. The API server compares each prefix with all others.
+/// The maximum number of tenants. It bounds the cost of the CEL rule that compares every prefix
+/// with all others.
 pub(super) const MAX_TENANTS: u32 = 128;
-/// The most topics, consumer groups or users of a tenant.
+/// The maximum number of topics, consumer groups or users of a tenant.
 const MAX_OBJECTS: i32 = 5_000;
 
 /// A namespace that may use the cluster.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 pub struct TenantSpec {
-    /// The namespace. The operator must watch it.
+    /// The tenant's namespace. The operator must be configured to watch this namespace.
     #[schemars(
         length(min = 1, max = 63),
         regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$")
     )]
     pub namespace: String,
-    /// All topics and consumer groups that begin with it belong to the tenant, and its users have
-    /// such names, too. It ends with '-', such as `billing-`.
-    // Without capitals, `_` and `%`, it covers neither system names nor the retry topics of others.
+    /// The tenant's name prefix, which must end with a hyphen, as in `billing-`. All topics and
+    /// consumer groups whose names begin with the prefix belong to the tenant. The names of the
+    /// tenant's users also begin with it.
+    // The pattern excludes capitals, `_` and `%`, so a prefix cannot match system names or the
+    // retry topics of other tenants.
     #[schemars(length(min = 2, max = 32), regex(pattern = r"^[a-z][-a-z0-9]*-$"))]
     pub prefix: String,
-    /// What the tenant may have. A lower quota takes nothing away that exists.
+    /// Limits on the resources that the tenant may create. Lowering a limit does not remove
+    /// existing resources.
     #[serde(default)]
     pub quota: TenantQuotaSpec,
 }
 
-/// What a tenant may have.
+/// Limits on the resources that a tenant may create.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
 pub struct TenantQuotaSpec {
-    /// Topics, including those that were kept when their objects were deleted.
+    /// The maximum number of topics, including topics that were retained when their RocketTopic was
+    /// deleted.
     #[schemars(range(min = 0, max = MAX_OBJECTS))]
     pub topics: i32,
-    /// The sum of `queues` of these topics.
+    /// The maximum sum of `queues` over all topics of the tenant.
     #[schemars(range(min = 0))]
     pub queues: i32,
-    /// Consumer groups, including those that were kept.
+    /// The maximum number of consumer groups, including groups that were retained when their
+    /// RocketConsumerGroup was deleted.
     #[schemars(range(min = 0, max = MAX_OBJECTS))]
     pub consumer_groups: i32,
-    /// Users.
+    /// The maximum number of users.
     #[schemars(range(min = 0, max = MAX_OBJECTS))]
     pub users: i32,
-    /// Limits of each user on each broker. The quota of a RocketUser can only lower them.
+    /// Limits for each user of the tenant, which each broker enforces separately. The quota of a
+    /// RocketUser can lower these limits, but cannot raise them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub per_user: Option<QuotaSpec>,
 }

@@ -1,4 +1,4 @@
-//! When a cluster takes over what a new version of the operator changes.
+//! When a cluster adopts the changes that come with a new operator version.
 
 // KubeSchema derives the schema from a copy of each struct inside a function.
 #![expect(unreachable_pub)]
@@ -9,20 +9,23 @@ use serde::{Deserialize, Serialize};
 
 use super::duration::{DurationRange, DurationSpec};
 
-/// When a cluster takes over what a new version of the operator changes.
+/// When a cluster adopts the changes that come with a new operator version.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterUpdatesSpec {
-    /// Automatic (the default): one cluster after the other, in the order of namespace and name.
-    /// Manual: only when the annotation rocketcluster.io/update-to has the version.
+    /// What starts an update. With Automatic (the default), the operator updates one cluster at a
+    /// time, ordered by namespace and name. With Manual, the cluster is updated only when you set
+    /// its annotation `rocketcluster.io/update-to` to the new version.
     #[serde(default)]
     pub policy: UpdatePolicy,
-    /// Automatic updates begin only in these windows. Default: at any time.
+    /// The time windows in which an automatic update may start. An update that has started
+    /// continues after the window ends. Default: at any time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub maintenance_windows: Vec<MaintenanceWindow>,
-    /// With true, servers get a new image without the pod that first pulls and runs it, for example
-    /// because a quota leaves no room for that pod. This also applies to changes of spec.image.
+    /// If true, the operator rolls out a new image without first pulling and running it in a test
+    /// pod. Use this if, for example, a resource quota leaves no room for the test pod. The setting
+    /// also applies to changes of spec.image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_image_check: bool,
 }
@@ -35,21 +38,22 @@ pub enum UpdatePolicy {
     Manual,
 }
 
-/// A time in which updates may begin. An update that has begun is finished even if the window ends.
+/// A time window in which updates may start. An update that has started continues after the window
+/// ends.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(validation = MaintenanceWindow::DURATION.rule("duration"))]
 #[serde(rename_all = "camelCase")]
 pub struct MaintenanceWindow {
-    /// Days on which the window begins. Default: every day.
+    /// The days on which the window starts. Default: every day.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 7))]
     pub days: Vec<DayOfWeek>,
-    /// Time of day at which it begins, such as 02:30.
+    /// The time of day at which the window starts, such as 02:30.
     #[schemars(length(max = 5), regex(pattern = r"^([01][0-9]|2[0-3]):[0-5][0-9]$"))]
     pub start: String,
-    /// Its length, from 1h to 24h.
+    /// The length of the window, from 1h to 24h.
     pub duration: DurationSpec,
-    /// Time zone, such as Europe/Berlin. Default: UTC.
+    /// The time zone of the start time, such as Europe/Berlin. Default: UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 64))]
     pub time_zone: Option<String>,

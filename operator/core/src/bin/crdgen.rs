@@ -1,6 +1,7 @@
-//! Writes the custom resource definitions, one file for each kind, into `crds/` and into the chart,
-//! their schemas into `rocketctl`, and their reference into `docs/`:
-//! `cargo run -p operator-core --bin crdgen`.
+//! Writes the CRDs (one file for each kind) to `crds/` and to the Helm chart, their schemas to
+//! `rocketctl`, and their reference page to `docs/`.
+//!
+//! Run it with `cargo run -p operator-core --bin crdgen`.
 
 use std::path::Path;
 use std::process::ExitCode;

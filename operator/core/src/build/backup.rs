@@ -1,5 +1,7 @@
-//! The sidecar that backs up a broker's store, and the init container that fills an empty one from
-//! a backup. They need nothing of the broker but its volume.
+//! The sidecar that backs up a broker's store, and the init container that restores an empty store
+//! from a backup. Both need only the broker's volume, not the broker process.
+
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
     ConfigMap, ConfigMapVolumeSource, Container, ContainerPort, EmptyDirVolumeSource,
@@ -14,27 +16,29 @@ use crate::api::{ClusterMode, RestoreDrillSpec, SecretReference};
 use crate::names::{BACKUP, BACKUP_SECRET_VOLUME, DRILL_VOLUME, RESTORE, RESTORE_SECRET_VOLUME};
 use crate::validate::ValidatedClusterSpec;
 
-/// Where the init container has [`restore_config_map`].
+/// Where the init container mounts [`restore_config_map`].
 const RESTORED_DIR: &str = "/etc/restored";
 const RESTORED_KEY: &str = "done";
-/// The key with the numbers of the broker groups, separated by commas.
+/// The ConfigMap key that lists the numbers of the broker groups, separated by commas.
 pub const GROUPS_KEY: &str = "groups";
-/// The key with the number of members of each of these groups.
+/// The ConfigMap key that lists the member count of each group in [`GROUPS_KEY`].
 pub const MEMBERS_KEY: &str = "members";
-/// Where both containers have their Secret.
+/// Where the sidecar and the init container mount the Secret for the object store.
 const SECRET_DIR: &str = "/etc/s3";
 const SECRET_DIR_VARIABLE: &str = "ROCKETCTL_S3_DIR";
-/// Where a drill restores.
+/// The directory into which a drill restores.
 const DRILL_DIR: &str = "/drill";
 /// Name of the sidecar's port.
 const PORT_NAME: &str = "backup";
-/// Twice what the transfers of a large log need.
+/// The default memory limit, which is twice what transferring a large log needs.
 const MEMORY_LIMIT_MIB: u64 = 512;
-/// A drill also runs a broker in the sidecar's container.
+/// The default memory limit with drills, which also run a broker in the sidecar's container.
 const DRILL_MEMORY_LIMIT_MIB: u64 = 1_024;
 
+/// Returns the backup sidecar, or `None` if backups are not configured.
 pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
     let spec = cluster.broker.backup.as_ref()?;
+
     let mut args = vec![
         "create".to_owned(),
         format!("--store={STORE_DIR}"),
@@ -48,6 +52,7 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         args.push(format!("--drill-every={}", drill.every));
         args.push(format!("--drill-dir={DRILL_DIR}"));
     }
+
     let secret = spec
         .secret_ref
         .as_ref()
@@ -59,23 +64,29 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         protocol: Some("TCP".to_owned()),
         ..ContainerPort::default()
     }]);
-    let secret = super::security::operator_secret_env(cluster);
-    container.env.get_or_insert_default().extend(secret);
+    let operator_secret = super::security::operator_secret_env(cluster);
+    container
+        .env
+        .get_or_insert_default()
+        .extend(operator_secret);
+
+    // The sidecar may write only to the drill's volume.
     let mounts = container.volume_mounts.get_or_insert_default();
-    mounts
-        .iter_mut()
-        .for_each(|mount| mount.read_only = Some(true));
-    mounts.extend(
-        spec.drill
-            .iter()
-            .map(|_| mount(DRILL_VOLUME, DRILL_DIR, None)),
-    );
+    for volume_mount in mounts.iter_mut() {
+        volume_mount.read_only = Some(true);
+    }
+    if spec.drill.is_some() {
+        mounts.push(mount(DRILL_VOLUME, DRILL_DIR, None));
+    }
+
     Some(container)
 }
 
+/// Returns the init container that restores the store, or `None` if there is nothing to restore from.
 pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container> {
     let spec = cluster.broker.restore.as_ref()?;
     let namespace = spec.namespace.as_ref().unwrap_or(&cluster.namespace);
+
     let mut args = vec![
         "restore-pod".to_owned(),
         format!("--from={}/{namespace}", spec.from),
@@ -95,6 +106,7 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     }
     args.extend(spec.at.iter().map(|at| format!("--at={at}")));
     args.extend(spec.backup.iter().map(|name| format!("--name={name}")));
+
     let secret = spec
         .secret_ref
         .as_ref()
@@ -105,23 +117,29 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     Some(container)
 }
 
-/// The ConfigMap that tells the init containers which groups begin with a backup, and later that
-/// the cluster has begun. If the volume of a master is lost then, its slaves have newer messages
-/// than the backup. The pod template must not change for this, or all brokers would restart.
+/// Returns the ConfigMap that tells the init containers which groups to restore, and later that the
+/// restore is done.
+///
+/// After that point, a master that loses its volume must not be restored, because its slaves have
+/// newer messages than the backup. The information is in a ConfigMap because a change to the pod
+/// template would restart all brokers.
 pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<ConfigMap> {
-    cluster.broker.restore.as_ref()?;
-    let done = (RESTORED_KEY.to_owned(), String::new());
-    let numbers = Vec::from_iter(cluster.broker.groups.keys().map(i32::to_string));
-    let groups = (GROUPS_KEY.to_owned(), numbers.join(","));
-    let members = cluster.broker.restores_when_empty().then(|| {
-        let sizes = cluster
-            .broker
+    let broker = &cluster.broker;
+    broker.restore.as_ref()?;
+
+    let numbers = Vec::from_iter(broker.groups.keys().map(i32::to_string));
+    let mut data = BTreeMap::from([(GROUPS_KEY.to_owned(), numbers.join(","))]);
+    if broker.restores_when_empty() {
+        let sizes = broker
             .groups
             .keys()
-            .map(|g| cluster.broker.replicas(*g).to_string());
-        (MEMBERS_KEY.to_owned(), Vec::from_iter(sizes).join(","))
-    });
-    let data = [groups].into_iter().chain(members);
+            .map(|group| broker.replicas(*group).to_string());
+        data.insert(MEMBERS_KEY.to_owned(), Vec::from_iter(sizes).join(","));
+    }
+    if broker.restored {
+        data.insert(RESTORED_KEY.to_owned(), String::new());
+    }
+
     Some(ConfigMap {
         metadata: meta(
             cluster,
@@ -129,15 +147,12 @@ pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<Confi
             None,
             None,
         ),
-        data: Some(
-            data.chain(cluster.broker.restored.then_some(done))
-                .collect(),
-        ),
+        data: Some(data),
         ..ConfigMap::default()
     })
 }
 
-/// The volumes that only these two containers use.
+/// Returns the volumes that only the sidecar and the init container use.
 pub(super) fn volumes(cluster: &ValidatedClusterSpec) -> Vec<Volume> {
     let mut volumes = Vec::new();
     if let Some(restore) = &cluster.broker.restore {
@@ -155,6 +170,7 @@ pub(super) fn volumes(cluster: &ValidatedClusterSpec) -> Vec<Volume> {
             restore.secret_ref.as_ref(),
         ));
     }
+
     if let Some(backup) = &cluster.broker.backup {
         volumes.extend(secret_volume(
             BACKUP_SECRET_VOLUME,
@@ -162,10 +178,12 @@ pub(super) fn volumes(cluster: &ValidatedClusterSpec) -> Vec<Volume> {
         ));
         volumes.extend(backup.drill.as_ref().map(drill_volume));
     }
+
     volumes
 }
 
-/// It is optional, because a volume that cannot be mounted would keep the broker from starting.
+/// Returns the volume for an object store Secret. The Secret is optional, because a volume that
+/// cannot be mounted would keep the broker from starting.
 fn secret_volume(name: &str, secret: Option<&SecretReference>) -> Option<Volume> {
     Some(Volume {
         name: name.to_owned(),
@@ -178,7 +196,8 @@ fn secret_volume(name: &str, secret: Option<&SecretReference>) -> Option<Volume>
     })
 }
 
-/// An `emptyDir` gets no `sizeLimit`: Kubernetes would enforce it by evicting the broker.
+/// Returns the volume into which drills restore. An `emptyDir` gets no `sizeLimit`, because
+/// Kubernetes would enforce it by evicting the broker.
 fn drill_volume(drill: &RestoreDrillSpec) -> Volume {
     let ephemeral = drill
         .volume_size
@@ -206,52 +225,57 @@ fn mount(volume: &str, path: &str, read_only: Option<bool>) -> VolumeMount {
     }
 }
 
-/// The resources of both containers.
+/// Returns the resources of the sidecar, which the init container also uses.
 fn resources(cluster: &ValidatedClusterSpec) -> ResourceRequirements {
     let backup = cluster.broker.backup.as_ref();
     let limit = match backup.and_then(|backup| backup.drill.as_ref()) {
         Some(_) => DRILL_MEMORY_LIMIT_MIB,
         None => MEMORY_LIMIT_MIB,
     };
-    let given = backup.and_then(|backup| backup.resources.as_ref());
-    pod::resources(given, "20m", "64Mi", limit)
+    let configured = backup.and_then(|backup| backup.resources.as_ref());
+    pod::resources(configured, "20m", "64Mi", limit)
 }
 
-/// `secret`: the name of the Secret for the object store, and that of its volume.
+/// Builds a container that runs `rocketctl backup` with `args` on the broker's volume.
+///
+/// `secret` holds the name of the Secret for the object store, and the name of that Secret's
+/// volume.
 fn container(
     cluster: &ValidatedClusterSpec,
     name: &str,
     args: Vec<String>,
     secret: Option<(&str, &str)>,
 ) -> Container {
-    let directory = secret.map(|_| EnvVar {
+    let secret_dir_env = secret.map(|_| EnvVar {
         name: SECRET_DIR_VARIABLE.to_owned(),
         value: Some(SECRET_DIR.to_owned()),
         value_from: None,
     });
-    let files = secret.map(|(_, volume)| mount(volume, SECRET_DIR, Some(true)));
-    // Like the volume, it must not keep the pod from becoming ready.
-    let variables = |name: &str| EnvFromSource {
+    let secret_mount = secret.map(|(_, volume)| mount(volume, SECRET_DIR, Some(true)));
+
+    // The Secret is optional, so that a missing Secret does not keep the pod from becoming ready.
+    let env_from_secret = |name: &str| EnvFromSource {
         secret_ref: Some(SecretEnvSource {
             name: name.to_owned(),
             optional: Some(true),
         }),
         ..EnvFromSource::default()
     };
+
     Container {
         name: name.to_owned(),
         image: Some(cluster.broker.tools_image.clone()),
         image_pull_policy: Some(cluster.pull_policy.as_str().to_owned()),
         args: Some(["backup".to_owned()].into_iter().chain(args).collect()),
-        env: Some([pod_name()].into_iter().chain(directory).collect()),
-        env_from: secret.map(|(name, _)| vec![variables(name)]),
+        env: Some([pod_name()].into_iter().chain(secret_dir_env).collect()),
+        env_from: secret.map(|(name, _)| vec![env_from_secret(name)]),
         resources: Some(resources(cluster)),
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
         security_context: Some(container_security()),
         volume_mounts: Some(
             [mount(CLAIM, DATA_DIR, None)]
                 .into_iter()
-                .chain(files)
+                .chain(secret_mount)
                 .collect(),
         ),
         ..Container::default()

@@ -13,7 +13,7 @@ use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::keys;
 use crate::validate::ValidatedClusterSpec;
 
-/// `namesrv.conf` of one name server.
+/// Returns the `namesrv.conf` of one name server.
 pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String {
     let mut pairs = vec![
         ("listenPort".to_owned(), NAME_SERVER_PORT.to_string()),
@@ -23,8 +23,9 @@ pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String 
             format!("{DATA_DIR}/namesrv/kvConfig.json"),
         ),
     ];
-    // Otherwise a broker that was away while a topic was deleted would bring it back. The user may
-    // change this.
+
+    // Without this key, a broker that was down while a topic was deleted would recreate the topic.
+    // The user may override it.
     if !cluster
         .name_server
         .config
@@ -32,6 +33,7 @@ pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String 
     {
         pairs.push((DELETE_TOPIC_WITH_REGISTRATION.to_owned(), "true".to_owned()));
     }
+
     pairs.extend(
         cluster
             .name_server
@@ -40,54 +42,86 @@ pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String 
             .map(|(key, value)| (key.clone(), value.clone())),
     );
     pairs.extend(failover::name_server_keys(cluster, ordinal));
+
     write_properties(&pairs)
 }
 
 const DELETE_TOPIC_WITH_REGISTRATION: &str = "deleteTopicWithBrokerRegistration";
 
-/// [`DYNAMIC_MARK`] as a line of its own. A value may end with the same text.
+/// [`DYNAMIC_MARK`] with the newlines around it, so that a search does not match a value that ends
+/// with the same text.
 const DYNAMIC_LINE: &str = "\n# dynamic\n";
 
-/// `broker.conf` of one broker.
+/// Returns the `broker.conf` of one broker.
+///
+/// The keys that need a restart come first. The keys that do not follow after [`DYNAMIC_MARK`].
 pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> String {
-    let name_servers =
-        names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
-    let own_service = names::service_host(
-        &names::broker_pod(&cluster.name, group, ordinal),
-        &cluster.namespace,
-    );
-    let broker_name = cluster.broker.name(group);
-    let mut pairs = vec![
+    let mut static_keys = vec![
         ("brokerClusterName".to_owned(), cluster.cluster_name.clone()),
-        ("brokerName".to_owned(), broker_name.clone()),
+        ("brokerName".to_owned(), cluster.broker.name(group)),
     ];
-    let role = configured_role(cluster, group, ordinal);
-    match role {
+    static_keys.extend(role_keys(cluster, group, ordinal));
+    static_keys.extend(server_keys(cluster, group, ordinal));
+    let user_keys = cluster
+        .broker
+        .config
+        .iter()
+        .filter(|(key, _)| !keys::is_dynamic(key));
+    static_keys.extend(user_keys.map(|(key, value)| (key.clone(), value.clone())));
+
+    let pod = names::broker_pod(&cluster.name, group, ordinal);
+    let mut dynamic_keys = Vec::from_iter(broker_dynamic(cluster, &pod));
+    if cluster.mode == ClusterMode::DLedger {
+        dynamic_keys.push(("dLegerPeers".to_owned(), peers(cluster, group)));
+    }
+
+    let mut text = write_properties(&static_keys);
+    if !dynamic_keys.is_empty() {
+        text.push_str(DYNAMIC_MARK);
+        text.push('\n');
+        text.push_str(&write_properties(&dynamic_keys));
+    }
+    text
+}
+
+/// Returns the keys that give a broker its fixed role, or that let it take part in elections.
+fn role_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<(String, String)> {
+    match configured_role(cluster, group, ordinal) {
         Some(role) => {
-            let in_file = match (role, cluster.mode) {
+            let role_name = match (role, cluster.mode) {
                 (BrokerStatusRole::Slave, _) => "SLAVE",
                 (BrokerStatusRole::Master, ClusterMode::MasterSlaveSync) => "SYNC_MASTER",
                 (BrokerStatusRole::Master, _) => "ASYNC_MASTER",
             };
             let id = cluster.broker.fixed_id(group, ordinal);
-            pairs.push(("brokerId".to_owned(), id.to_string()));
-            pairs.push(("brokerRole".to_owned(), in_file.to_owned()));
+            vec![
+                ("brokerId".to_owned(), id.to_string()),
+                ("brokerRole".to_owned(), role_name.to_owned()),
+            ]
         }
-        None if cluster.mode != ClusterMode::DLedger => {
-            pairs.extend(failover::broker_keys(cluster, ordinal));
-        }
-        None => {
-            pairs.push(("enableDLegerCommitLog".to_owned(), "true".to_owned()));
-            pairs.push(("dLegerGroup".to_owned(), broker_name));
-            pairs.push(("dLegerSelfId".to_owned(), names::member_id(ordinal)));
-        }
+        None if cluster.mode == ClusterMode::DLedger => vec![
+            ("enableDLegerCommitLog".to_owned(), "true".to_owned()),
+            ("dLegerGroup".to_owned(), cluster.broker.name(group)),
+            ("dLegerSelfId".to_owned(), names::member_id(ordinal)),
+        ],
+        None => failover::broker_keys(cluster, ordinal),
     }
+}
+
+/// Returns the keys for a broker's addresses, ports, store path and shutdown.
+fn server_keys(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Vec<(String, String)> {
+    // During a migration, the broker also registers with the name servers of the old cluster.
     let migration = cluster.broker.migration.as_ref();
-    let mut name_servers = vec![format!("{name_servers}:{NAME_SERVER_PORT}")];
+    let name_server_host =
+        names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
+    let mut name_servers = vec![format!("{name_server_host}:{NAME_SERVER_PORT}")];
     name_servers.extend(migration.iter().flat_map(|m| m.spec.name_servers.clone()));
-    pairs.extend([
+
+    let pod = names::broker_pod(&cluster.name, group, ordinal);
+    let advertised_host = names::service_host(&pod, &cluster.namespace);
+    let mut pairs = vec![
         ("namesrvAddr".to_owned(), name_servers.join(";")),
-        ("advertisedHost".to_owned(), own_service),
+        ("advertisedHost".to_owned(), advertised_host),
         ("listenPort".to_owned(), BROKER_PORT.to_string()),
         ("httpPort".to_owned(), BROKER_HTTP_PORT.to_string()),
         ("grpcServerPort".to_owned(), BROKER_GRPC_PORT.to_string()),
@@ -96,39 +130,26 @@ pub fn broker_conf(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> 
             "shutdownDrainMs".to_owned(),
             cluster.broker.shutdown_drain_ms.to_string(),
         ),
-    ]);
+    ];
     if cluster.mode != ClusterMode::DLedger {
         pairs.push(("haListenPort".to_owned(), BROKER_HA_PORT.to_string()));
     }
-    // While the cluster moves in, slaves follow the master that the name servers know.
-    if role == Some(BrokerStatusRole::Slave) && migration.is_none() {
+
+    // During a migration, slaves get the address of their master from the name servers instead.
+    let is_slave = configured_role(cluster, group, ordinal) == Some(BrokerStatusRole::Slave);
+    if is_slave && migration.is_none() {
         let master = names::broker_pod_host(&cluster.name, &cluster.namespace, group, 0);
         pairs.push((
             "haMasterAddress".to_owned(),
             format!("{master}:{BROKER_HA_PORT}"),
         ));
     }
-    let config = cluster.broker.config.iter();
-    pairs.extend(
-        config
-            .filter(|(key, _)| !keys::is_dynamic(key))
-            .map(|(key, value)| (key.clone(), value.clone())),
-    );
-    let pod = names::broker_pod(&cluster.name, group, ordinal);
-    let mut below: Vec<(String, String)> = broker_dynamic(cluster, &pod).into_iter().collect();
-    if cluster.mode == ClusterMode::DLedger {
-        below.push(("dLegerPeers".to_owned(), peers(cluster, group)));
-    }
-    let mut text = write_properties(&pairs);
-    if !below.is_empty() {
-        text.push_str(DYNAMIC_MARK);
-        text.push('\n');
-        text.push_str(&write_properties(&below));
-    }
-    text
+
+    pairs
 }
 
-/// The keys that can be changed in a running broker, with the values that this one should have.
+/// Returns the keys that can be changed in a running broker, with the values that the broker in
+/// `pod` should have.
 pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<String, String> {
     let mut dynamic: BTreeMap<String, String> = cluster
         .broker
@@ -137,57 +158,77 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
         .filter(|(key, _)| keys::is_dynamic(key))
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
-    // If a group has copies, consumers may read them, so that they can continue while the master is
-    // down or behind. The user may change this.
+
+    // In a group with replicas, consumers may read from slaves, so that they can continue while the
+    // master is down or lagging. The user may override this key.
     if cluster.broker.replicas_per_group > 1 {
         dynamic
             .entry(SLAVE_READ.to_owned())
             .or_insert_with(|| "true".to_owned());
     }
-    if let Some(group) =
-        names::group_of(pod).filter(|_| cluster.mode == ClusterMode::MasterSlaveSync)
+
+    // With `totalReplicas`, a master that has lost its volume waits for its slave instead of
+    // starting a new log.
+    let group = names::group_of(pod);
+    if cluster.mode == ClusterMode::MasterSlaveSync
+        && let Some(group) = group
     {
-        // A master that has lost its volume then waits for its slave, instead of beginning a new log.
         let replicas = cluster.broker.replicas(group).max(1).to_string();
         dynamic
             .entry("totalReplicas".to_owned())
             .or_insert(replicas);
     }
-    let closed = names::group_of(pod).is_some_and(|g| cluster.broker.closed.contains_key(&g));
-    if closed || cluster.broker.fenced.contains(pod) {
+
+    let is_closed = group.is_some_and(|group| cluster.broker.closed.contains_key(&group));
+    if is_closed || cluster.broker.fenced.contains(pod) {
         dynamic.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
     }
-    // Their message groups wait for them until they are removed, not as soon as they are named.
-    let exists = |name: &str| {
-        cluster
-            .broker
-            .groups
-            .keys()
-            .any(|g| cluster.broker.name(*g) == name)
-    };
-    let lost = cluster.broker.scale_in.lost_broker_groups.iter();
-    let removed = Vec::from_iter(lost.map(String::as_str).filter(|name| !exists(name)));
-    if !removed.is_empty() {
-        dynamic.insert("lostBrokerGroups".to_owned(), removed.join(";"));
+
+    let lost_groups = removed_lost_groups(cluster);
+    if !lost_groups.is_empty() {
+        dynamic.insert("lostBrokerGroups".to_owned(), lost_groups.join(";"));
     }
+
     dynamic.extend(failover::broker_dynamic(cluster, pod));
     dynamic
 }
 
-/// The permission of a whole broker: a sum of 2 (write) and 4 (read).
+/// Returns the names in `scaleIn.lostBrokerGroups` whose groups have already been removed.
+///
+/// The brokers learn of a lost group only after its removal. Until then, the message groups that
+/// are placed on it keep waiting for it.
+fn removed_lost_groups(cluster: &ValidatedClusterSpec) -> Vec<&str> {
+    let broker = &cluster.broker;
+    let exists = |name: &str| {
+        broker
+            .groups
+            .keys()
+            .any(|group| broker.name(*group) == name)
+    };
+    broker
+        .scale_in
+        .lost_broker_groups
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !exists(name))
+        .collect()
+}
+
+/// The key for the permission of a whole broker. Its value is a bit mask of 2 (write) and 4 (read).
 pub const PERMISSION: &str = "brokerPermission";
 pub const PERM_READ_ONLY: &str = "4";
 
-/// Whether a broker with this value of [`PERMISSION`] takes messages. By default it does.
+/// Returns whether a broker with this value of [`PERMISSION`] accepts messages. It does if the key
+/// is not set.
 pub(crate) fn allows_writes(permission: Option<&String>) -> bool {
-    let permission = permission.and_then(|text| text.trim().parse::<i32>().ok());
-    permission.is_none_or(|bits| bits & protocol::body::PERM_WRITE != 0)
+    let bits = permission.and_then(|text| text.trim().parse::<i32>().ok());
+    bits.is_none_or(|bits| bits & protocol::body::PERM_WRITE != 0)
 }
 
 const SLAVE_READ: &str = "slaveReadEnable";
 
-/// The first members of a group. Later members are added and removed by requests to the leader, so
-/// a change of this list causes no restart.
+/// Returns the initial members of a dledger group. Later membership changes go through requests to
+/// the leader, so a change to this list causes no restart.
 fn peers(cluster: &ValidatedClusterSpec, group: i32) -> String {
     let peers: Vec<String> = (0..cluster.broker.replicas(group))
         .map(|ordinal| {
@@ -201,14 +242,14 @@ fn peers(cluster: &ValidatedClusterSpec, group: i32) -> String {
     peers.join(";")
 }
 
-/// The `host:port` at which the other members of a dledger group reach this one.
+/// Returns the `host:port` at which the other members of a dledger group reach this broker.
 pub fn raft_address(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> String {
     let host = names::broker_pod_host(&cluster.name, &cluster.namespace, group, ordinal);
     format!("{host}:{BROKER_RAFT_PORT}")
 }
 
-/// Writes Java properties: `key=value` lines. Java's reader and ours get the same pairs back,
-/// whatever characters they contain.
+/// Formats the pairs as Java properties, with one `key=value` line each. Any character is escaped
+/// so that both Java's parser and ours read the same pairs back.
 pub fn write_properties(pairs: &[(String, String)]) -> String {
     let mut out = String::new();
     for (key, value) in pairs {
@@ -220,9 +261,10 @@ pub fn write_properties(pairs: &[(String, String)]) -> String {
     out
 }
 
-fn escape_into(out: &mut String, text: &str, key: bool) {
-    let last = text.chars().count().saturating_sub(1);
-    for (at, c) in text.chars().enumerate() {
+/// Appends `text` to `out`, escaped as a key or as a value of a Java properties file.
+fn escape_into(out: &mut String, text: &str, is_key: bool) {
+    let last_index = text.chars().count().saturating_sub(1);
+    for (index, c) in text.chars().enumerate() {
         match c {
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
@@ -230,8 +272,8 @@ fn escape_into(out: &mut String, text: &str, key: bool) {
             '\t' => out.push_str("\\t"),
             '\x0c' => out.push_str("\\f"),
             // Spaces at the end are also escaped, because editors and some readers drop them.
-            ' ' if key || at == 0 || at == last => out.push_str("\\u0020"),
-            '=' | ':' | '#' | '!' if key => {
+            ' ' if is_key || index == 0 || index == last_index => out.push_str("\\u0020"),
+            '=' | ':' | '#' | '!' if is_key => {
                 out.push('\\');
                 out.push(c);
             }
@@ -246,11 +288,14 @@ fn escape_into(out: &mut String, text: &str, key: bool) {
     }
 }
 
-/// The part of `old` that needs a restart, and the part of `new` that does not.
+/// Combines two versions of a `broker.conf`: the keys that need a restart come from `old`, and the
+/// dynamic keys from `new`.
 pub(crate) fn with_dynamic_part(old: &str, new: &str) -> String {
     let split = |text: &str| {
-        let at = text.find(DYNAMIC_LINE).map_or(text.len(), |at| at + 1);
-        (text[..at].to_owned(), text[at..].to_owned())
+        let index = text
+            .find(DYNAMIC_LINE)
+            .map_or(text.len(), |index| index + 1);
+        (text[..index].to_owned(), text[index..].to_owned())
     };
     split(old).0 + &split(new).1
 }

@@ -12,14 +12,14 @@ use super::{CONSOLE_PORT, ClusterComponent, NAME_SERVER_PORT, meta, names, pod, 
 use crate::api;
 use crate::validate::{ValidatedClusterSpec, ValidatedConsoleSpec};
 
-/// Seconds that the console has for its stop; it only closes connections.
+/// The termination grace period of the console. It only has to close its connections.
 const GRACE_SECONDS: i64 = 10;
 const MEMORY_LIMIT_MIB: u64 = 256;
-/// Name of the port. Readers of metrics select ports by the name `http`, and the console has no
-/// metrics.
+/// The name of the console's port. It is not `http`, because metrics scrapers select ports by that
+/// name and the console has no metrics.
 pub(super) const PORT_NAME: &str = "console";
 
-/// Adds the objects of the console.
+/// Adds the console's Kubernetes objects, if the spec enables the console.
 pub(super) fn add(cluster: &ValidatedClusterSpec, objects: &mut super::DesiredKubeObjects) {
     let Some(console) = &cluster.console else {
         return;
@@ -45,6 +45,7 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
         resources: pod::resources(console.resources.as_ref(), "10m", "32Mi", MEMORY_LIMIT_MIB),
         overrides: &console.pod,
     });
+
     Deployment {
         metadata: meta(
             cluster,
@@ -53,7 +54,7 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
             None,
         ),
         spec: Some(DeploymentSpec {
-            // A form is accepted only by the process that made its page.
+            // At most one replica, because a form is accepted only by the process that rendered it.
             replicas: Some(i32::from(!cluster.hibernated)),
             selector: LabelSelector {
                 match_labels: Some(selector(
@@ -71,19 +72,23 @@ fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) ->
 }
 
 fn arguments(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) -> Vec<String> {
-    let servers = names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
+    let name_servers =
+        names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
     let mut arguments = vec![
-        format!("--namesrv={servers}:{NAME_SERVER_PORT}"),
+        format!("--namesrv={name_servers}:{NAME_SERVER_PORT}"),
         "console".to_owned(),
         format!("--listen=0.0.0.0:{CONSOLE_PORT}"),
     ];
+
     let path = console.ingress.as_ref().map(base_path).unwrap_or_default();
     if !path.is_empty() {
         arguments.push(format!("--path={path}"));
     }
+
     if console.allow_changes {
         arguments.push("--allow-changes".to_owned());
     }
+
     if let Some(proxy) = &console.proxy {
         arguments.push(format!("--user-header={}", proxy.user_header));
         let addresses = proxy.addresses.iter();
@@ -91,10 +96,11 @@ fn arguments(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) -> 
     } else if console.sign_in {
         arguments.push("--sign-in".to_owned());
     }
+
     arguments
 }
 
-/// The path without a slash at its end; empty for the root.
+/// Returns the console's path without a trailing slash, which is empty for the root.
 fn base_path(ingress: &api::ConsoleIngressSpec) -> &str {
     ingress.path.trim_end_matches('/')
 }
@@ -124,7 +130,8 @@ fn service(cluster: &ValidatedClusterSpec) -> Service {
 fn ingress_of(cluster: &ValidatedClusterSpec, spec: &api::ConsoleIngressSpec) -> Ingress {
     let name = names::console(&cluster.name);
     let mut metadata = meta(cluster, name.clone(), Some(ClusterComponent::Console), None);
-    metadata.annotations = Some(spec.annotations.clone()).filter(|all| !all.is_empty());
+    metadata.annotations = (!spec.annotations.is_empty()).then(|| spec.annotations.clone());
+
     let path = HTTPIngressPath {
         path: Some(match base_path(spec) {
             "" => "/".to_owned(),
@@ -142,6 +149,7 @@ fn ingress_of(cluster: &ValidatedClusterSpec, spec: &api::ConsoleIngressSpec) ->
             resource: None,
         },
     };
+
     Ingress {
         metadata,
         spec: Some(IngressSpec {
@@ -162,15 +170,15 @@ fn ingress_of(cluster: &ValidatedClusterSpec, spec: &api::ConsoleIngressSpec) ->
     }
 }
 
-/// The address of the console within the Kubernetes cluster, and that of its Ingress if it has a
-/// host.
+/// Returns the console's URL inside the Kubernetes cluster, and the URL of its Ingress if the
+/// Ingress has a host.
 pub(crate) fn addresses(
     cluster: &ValidatedClusterSpec,
     console: &ValidatedConsoleSpec,
 ) -> (String, Option<String>) {
     let host = names::service_host(&names::console(&cluster.name), &cluster.namespace);
     let path = console.ingress.as_ref().map(base_path).unwrap_or_default();
-    let outside = console.ingress.as_ref().and_then(|ingress| {
+    let external_url = console.ingress.as_ref().and_then(|ingress| {
         let host = ingress.host.as_ref()?;
         let scheme = match ingress.tls_secret_ref {
             Some(_) => "https",
@@ -178,5 +186,5 @@ pub(crate) fn addresses(
         };
         Some(format!("{scheme}://{host}{path}/"))
     });
-    (format!("http://{host}:{CONSOLE_PORT}{path}/"), outside)
+    (format!("http://{host}:{CONSOLE_PORT}{path}/"), external_url)
 }

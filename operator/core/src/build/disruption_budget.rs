@@ -1,11 +1,15 @@
-//! The PodDisruptionBudgets: node drains leave a name server, and a group that takes sends.
+//! The PodDisruptionBudgets. They ensure that a node drain leaves one name server running, and one
+//! broker group that accepts messages.
 //!
-//! A pod that has not caught up is not ready and counts as missing. So a dledger group keeps its
-//! majority, and a master's node is not drained before its slave can serve the consumers.
+//! A pod that has not caught up is not ready, so it counts as unavailable. As a result, a dledger
+//! group keeps its majority, and a master's node is not drained before its slave can serve the
+//! consumers.
 //!
-//! Kubernetes evicts no pod that two budgets select, so "one broker of a group" and "not all
-//! groups" must be one rule. Groups that stop with one of their brokers therefore share a budget in
-//! twos or threes.
+//! Kubernetes never evicts a pod that two budgets select, so "only one broker of a group" and "not
+//! all groups at once" must be expressed in a single budget. Groups that stop accepting messages
+//! when one of their brokers is down therefore share a budget, two or three groups at a time.
+
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
@@ -15,77 +19,115 @@ use super::{ClusterComponent, LABEL_GROUP, LABEL_POD_NAME, meta, names, selector
 use crate::api::{ClusterMode, DataDurability};
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// The lowest group of the budget to which this group belongs.
+/// Returns the lowest group number in the budget to which `group` belongs. That number identifies
+/// the budget.
 pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
-    let needs_both = |group: i32| {
+    let needs_both_brokers = |group: i32| {
         cluster.mode == ClusterMode::MasterSlaveSync
             && cluster.failover.stage(group) == FailoverStage::On(DataDurability::Required)
             && cluster.broker.replicas(group) < 3
     };
+    let survives_eviction =
+        |group: &i32| cluster.elects_master(*group) && !needs_both_brokers(*group);
+
     let groups = cluster.broker.group_numbers();
-    let stands_alone = |group: &i32| cluster.elects_master(*group) && !needs_both(*group);
     match groups.binary_search(&group) {
-        // Neighbours are in different budgets, because a rolling restart takes them together.
-        Ok(position) if !groups.iter().all(stands_alone) => {
+        // Adjacent groups get different budgets, because a rolling restart restarts them together.
+        Ok(position) if !groups.iter().all(survives_eviction) => {
             groups[position % (groups.len() / 2).max(1)]
         }
         _ => group,
     }
 }
 
-/// All budgets. `is_given_up` tells the pods that are missing and need not come back.
+/// Builds all budgets of a cluster. `is_given_up` says whether a pod is missing and not expected to
+/// return.
 pub(crate) fn build(
     cluster: &ValidatedClusterSpec,
     is_given_up: impl Fn(&str) -> bool,
 ) -> Vec<PodDisruptionBudget> {
     let mut budgets = Vec::new();
     if let Some(limit) = cluster.name_server.disruption_budget.limit() {
-        let elects = cluster.failover.controllers.is_some();
-        let mut budget = of_stateful_set(cluster, None, limit, elects);
-        let ordinals = 0..cluster.name_server.replicas;
-        let pods = ordinals.map(|ordinal| names::name_server_pod(&cluster.name, ordinal));
-        leave_out(
-            &mut budget,
-            pods.map(|pod| is_given_up(&pod)),
-            limit,
-            elects,
-        );
-        budgets.push(budget);
+        budgets.push(name_server_budget(cluster, limit, &is_given_up));
     }
+
     let Some(limit) = cluster.broker.disruption_budget.limit() else {
         return budgets;
     };
-    let owners = Vec::from_iter(
-        cluster
-            .broker
-            .groups
-            .keys()
-            .map(|g| (*g, budget_of(cluster, *g))),
-    );
-    for (first, _) in owners.iter().filter(|(group, owner)| group == owner) {
-        let members = owners.iter().filter(|(_, owner)| owner == first);
-        let groups = Vec::from_iter(members.map(|(group, _)| *group));
-        let elects = groups.iter().any(|group| cluster.elects_master(*group));
-        let mut budget = of_stateful_set(cluster, Some(*first), limit, elects);
-        if groups.len() > 1 {
-            share(cluster, &mut budget, &groups, limit, &is_given_up);
-        } else {
-            let ordinals = 0..cluster.broker.replicas(*first);
-            let pods = ordinals.map(|ordinal| names::broker_pod(&cluster.name, *first, ordinal));
-            let votes = cluster.mode == ClusterMode::DLedger;
-            leave_out(&mut budget, pods.map(|pod| is_given_up(&pod)), limit, votes);
-        }
-        budgets.push(budget);
+    let mut groups_by_budget: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
+    for &group in cluster.broker.groups.keys() {
+        groups_by_budget
+            .entry(budget_of(cluster, group))
+            .or_default()
+            .push(group);
     }
+    for (first_group, groups) in groups_by_budget {
+        budgets.push(broker_budget(
+            cluster,
+            first_group,
+            &groups,
+            limit,
+            &is_given_up,
+        ));
+    }
+
     budgets
 }
 
-/// The budget of one group, or of the name servers. `elects`: its pods take part in elections.
-fn of_stateful_set(
+/// Builds the budget of the name servers, of which `limit` may be unavailable.
+fn name_server_budget(
+    cluster: &ValidatedClusterSpec,
+    limit: i32,
+    is_given_up: impl Fn(&str) -> bool,
+) -> PodDisruptionBudget {
+    let has_elections = cluster.failover.controllers.is_some();
+    let mut budget = stateful_set_budget(cluster, None, limit, has_elections);
+
+    let ordinals = 0..cluster.name_server.replicas;
+    let pods = ordinals.map(|ordinal| names::name_server_pod(&cluster.name, ordinal));
+    exclude_given_up(
+        &mut budget,
+        pods.map(|pod| is_given_up(&pod)),
+        limit,
+        has_elections,
+    );
+    budget
+}
+
+/// Builds the budget that covers `groups` and is named after `first_group`, the lowest of them.
+fn broker_budget(
+    cluster: &ValidatedClusterSpec,
+    first_group: i32,
+    groups: &[i32],
+    limit: i32,
+    is_given_up: impl Fn(&str) -> bool,
+) -> PodDisruptionBudget {
+    let has_elections = groups.iter().any(|group| cluster.elects_master(*group));
+    let mut budget = stateful_set_budget(cluster, Some(first_group), limit, has_elections);
+
+    if groups.len() > 1 {
+        extend_to_groups(cluster, &mut budget, groups, limit, is_given_up);
+    } else {
+        let ordinals = 0..cluster.broker.replicas(first_group);
+        let pods = ordinals.map(|ordinal| names::broker_pod(&cluster.name, first_group, ordinal));
+        let needs_majority = cluster.mode == ClusterMode::DLedger;
+        exclude_given_up(
+            &mut budget,
+            pods.map(|pod| is_given_up(&pod)),
+            limit,
+            needs_majority,
+        );
+    }
+    budget
+}
+
+/// Builds the budget of one broker group, or of the name servers if `group` is `None`.
+/// `has_elections` says whether the pods take part in elections.
+fn stateful_set_budget(
     cluster: &ValidatedClusterSpec,
     group: Option<i32>,
     limit: i32,
-    elects: bool,
+    has_elections: bool,
 ) -> PodDisruptionBudget {
     let (name, component) = match group {
         None => (
@@ -97,6 +139,7 @@ fn of_stateful_set(
             ClusterComponent::Broker,
         ),
     };
+
     PodDisruptionBudget {
         metadata: meta(cluster, name, Some(component), group),
         spec: Some(PodDisruptionBudgetSpec {
@@ -106,21 +149,24 @@ fn of_stateful_set(
                 match_labels: Some(selector(&cluster.name, Some(component), group)),
                 match_expressions: None,
             }),
-            // Otherwise a broker that is not ready would keep its node from being drained. But
-            // during an election no member may be ready, and all of them are needed.
-            unhealthy_pod_eviction_policy: (!elects).then(|| "AlwaysAllow".to_owned()),
+            // `AlwaysAllow` keeps a broker that is not ready from blocking the drain of its node.
+            // It is unsafe with elections, during which all members can be unready but are needed.
+            unhealthy_pod_eviction_policy: (!has_elections).then(|| "AlwaysAllow".to_owned()),
         }),
         ..PodDisruptionBudget::default()
     }
 }
 
-/// Leaves the pods that are given up out of the budget of one StatefulSet; `given_up` has an entry
-/// for each of its pods. If they `vote`, those that are given up do not lower their majority.
-fn leave_out(
+/// Excludes the pods that are given up from the budget of one StatefulSet. `given_up` has one entry
+/// for each pod of the StatefulSet.
+///
+/// With `needs_majority`, the budget still protects a majority of the full size, because giving up
+/// a pod does not lower the quorum.
+fn exclude_given_up(
     budget: &mut PodDisruptionBudget,
     given_up: impl Iterator<Item = bool>,
     limit: i32,
-    vote: bool,
+    needs_majority: bool,
 ) {
     let (size, missing) = given_up.fold((0, 0), |(size, missing), is_given_up| {
         (size + 1, missing + i32::from(is_given_up))
@@ -128,15 +174,17 @@ fn leave_out(
     if missing == 0 {
         return;
     }
-    let majority = if vote { size / 2 + 1 } else { 0 };
-    let needed = (size - missing - limit).max(majority.min(size - limit));
+
+    let majority = if needs_majority { size / 2 + 1 } else { 0 };
+    let min_available = (size - missing - limit).max(majority.min(size - limit));
+
     let spec = budget.spec.get_or_insert_default();
     spec.max_unavailable = None;
-    spec.min_available = Some(IntOrString::Int(needed.max(0)));
+    spec.min_available = Some(IntOrString::Int(min_available.max(0)));
 }
 
-/// An additional budget, with which Kubernetes does not evict this pod, whether it is ready or not.
-/// The other pods of its group keep what their budget allows.
+/// Builds an additional budget that keeps Kubernetes from evicting `pod`, whether it is ready or
+/// not. It does not affect the other pods of the group.
 pub(crate) fn of_pod(
     cluster: &ValidatedClusterSpec,
     pod: &str,
@@ -161,9 +209,11 @@ pub(crate) fn of_pod(
     }
 }
 
-/// Extends a budget to all these groups. It gets `minAvailable`: for `maxUnavailable`, Kubernetes
-/// counts only the StatefulSets that have a pod at the moment.
-fn share(
+/// Extends a budget to cover all of `groups`.
+///
+/// The budget uses `minAvailable`, because for `maxUnavailable` Kubernetes counts only the
+/// StatefulSets that currently have a pod.
+fn extend_to_groups(
     cluster: &ValidatedClusterSpec,
     budget: &mut PodDisruptionBudget,
     groups: &[i32],
@@ -174,12 +224,13 @@ fn share(
         let ordinals = 0..cluster.broker.replicas(*group);
         ordinals.map(|ordinal| names::broker_pod(&cluster.name, *group, ordinal))
     });
-    let expected: i32 = pods
+    let expected_pods: i32 = pods
         .map(|pod| i32::from(!cluster.hibernated && !is_given_up(&pod)))
         .sum();
+
     let spec = budget.spec.get_or_insert_default();
     spec.max_unavailable = None;
-    spec.min_available = Some(IntOrString::Int((expected - limit).max(0)));
+    spec.min_available = Some(IntOrString::Int((expected_pods - limit).max(0)));
     spec.selector = Some(LabelSelector {
         match_labels: Some(selector(
             &cluster.name,

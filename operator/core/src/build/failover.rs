@@ -1,4 +1,4 @@
-//! What failover adds to the files and StatefulSets (`docs/failover.md`).
+//! What failover adds to the configuration files and StatefulSets (`docs/failover.md`).
 
 use std::collections::BTreeMap;
 
@@ -22,10 +22,11 @@ fn controller_addresses(cluster: &ValidatedClusterSpec) -> impl Iterator<Item = 
     })
 }
 
-fn owned<const N: usize>(pairs: [(&str, String); N]) -> Vec<(String, String)> {
+fn owned_pairs<const N: usize>(pairs: [(&str, String); N]) -> Vec<(String, String)> {
     pairs.map(|(key, value)| (key.to_owned(), value)).into()
 }
 
+/// Returns the keys of `namesrv.conf` that enable the controller. There are none without failover.
 pub(super) fn name_server_keys(
     cluster: &ValidatedClusterSpec,
     ordinal: i32,
@@ -33,15 +34,17 @@ pub(super) fn name_server_keys(
     let Some(count) = cluster.failover.controllers else {
         return Vec::new();
     };
-    let peers = (0..).zip(controller_addresses(cluster));
-    let peers = peers.map(|(ordinal, address)| format!("{}-{address}", names::member_id(ordinal)));
-    owned([
+
+    let peers = (0..)
+        .zip(controller_addresses(cluster))
+        .map(|(ordinal, address)| format!("{}-{address}", names::member_id(ordinal)));
+    owned_pairs([
         (ENABLE_CONTROLLER, "true".to_owned()),
         ("controllerDLegerGroup", cluster.name.clone()),
         (CONTROLLER_PEERS, Vec::from_iter(peers).join(";")),
         ("controllerDLegerSelfId", names::member_id(ordinal)),
-        // Failover may be turned on again with another number of name servers. They are another
-        // Raft group, which must not continue the log of the first.
+        // Failover may be enabled again with a different number of name servers. They form a new
+        // Raft group, which must not continue the old group's log.
         (
             "controllerStorePath",
             format!("{DATA_DIR}/controller-{count}"),
@@ -49,14 +52,14 @@ pub(super) fn name_server_keys(
     ])
 }
 
-/// The keys that take the place of a fixed role.
+/// Returns the keys of `broker.conf` that replace a fixed role when failover is enabled.
 pub(super) fn broker_keys(cluster: &ValidatedClusterSpec, ordinal: i32) -> Vec<(String, String)> {
     let role = match cluster.mode {
         ClusterMode::MasterSlaveSync => "SYNC_MASTER",
         _ => "ASYNC_MASTER",
     };
     let controllers = Vec::from_iter(controller_addresses(cluster)).join(";");
-    owned([
+    owned_pairs([
         ("brokerId", (ordinal + 1).to_string()),
         ("brokerRole", role.to_owned()),
         (ENABLE_CONTROLLER_MODE, "true".to_owned()),
@@ -64,35 +67,45 @@ pub(super) fn broker_keys(cluster: &ValidatedClusterSpec, ordinal: i32) -> Vec<(
     ])
 }
 
-/// The keys that can be changed in a running broker.
+/// Returns the failover keys that can be changed in a running broker.
 pub(super) fn broker_dynamic(
     cluster: &ValidatedClusterSpec,
     pod: &str,
 ) -> BTreeMap<String, String> {
-    let place = names::group_of(pod).zip(names::ordinal_of(pod));
-    let Some((group, _)) = place.filter(|(g, o)| cluster.failover.applies_to(*g, *o)) else {
+    let position = names::group_of(pod).zip(names::ordinal_of(pod));
+    let Some((group, _)) =
+        position.filter(|(group, ordinal)| cluster.failover.applies_to(*group, *ordinal))
+    else {
         return BTreeMap::new();
     };
+
     let needs_slave = cluster.mode == ClusterMode::MasterSlaveSync
         && cluster.failover.stage(group) != FailoverStage::On(DataDurability::Preferred);
-    let copies = if needs_slave { 2 } else { 1 };
-    BTreeMap::from_iter(owned([
+    let min_in_sync = if needs_slave { 2 } else { 1 };
+    BTreeMap::from_iter(owned_pairs([
         ("totalReplicas", cluster.broker.replicas(group).to_string()),
-        ("minInSyncReplicas", copies.to_string()),
+        ("minInSyncReplicas", min_in_sync.to_string()),
     ]))
 }
 
-/// The stage of a group, or of the name servers. Each step of failover is a change that the user has
-/// asked for, so it must not wait like a change that came with a new version of the operator.
+/// Returns a string that identifies the failover stage of a group, or of the name servers if
+/// `group` is `None`.
+///
+/// The string is recorded with the pod settings. It marks each step of failover as a change that
+/// the user requested, which must not be deferred like a change from a new operator version.
 pub(super) fn stage(cluster: &ValidatedClusterSpec, group: Option<i32>) -> Option<String> {
     match group.map(|group| cluster.failover.stage(group)) {
         Some(FailoverStage::Off) => None,
         Some(FailoverStage::On(_)) => Some("failover".to_owned()),
         Some(FailoverStage::Leaving) => Some("failover ends".to_owned()),
         None => cluster.failover.controllers.map(|count| {
-            let signs = security::controller_signs(cluster).then_some(cluster.security.signs);
-            let (with, knows) = signs.map_or((0, 0), |s| (s.with, s.knows.unwrap_or(0)));
-            format!("failover {count} {with} {knows}")
+            let (signing_generation, accepted_generation) = if security::controller_signs(cluster) {
+                let rotation = cluster.security.signs;
+                (rotation.with, rotation.knows.unwrap_or(0))
+            } else {
+                (0, 0)
+            };
+            format!("failover {count} {signing_generation} {accepted_generation}")
         }),
     }
 }

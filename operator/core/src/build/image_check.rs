@@ -1,5 +1,5 @@
-//! The pods that prove that an image can be pulled and run where the servers run, and that the
-//! servers' pods could start.
+//! Test pods that verify a change before it reaches the servers: that an image can be pulled and
+//! run on the servers' nodes, and that the servers' pods would be able to start.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{
@@ -15,163 +15,208 @@ use crate::api::PodOverrides;
 use crate::record::{RevertibleSettings, is_tool};
 use crate::validate::ValidatedClusterSpec;
 
-/// The value of [`LABEL_COMPONENT`] of these pods, and the beginning of their containers' names. No
-/// Service and no budget selects them.
+/// The value of [`LABEL_COMPONENT`] for the test pods, and the prefix of their container names. No
+/// Service or budget selects these pods.
 pub const IMAGE_CHECK: &str = "image-check";
 const MEMORY_LIMIT_MIB: u64 = 128;
 
-/// A pod with the placement and the permissions of a StatefulSet's pods. It lets the server and the
-/// program for backups print their versions. Its name changes with everything in it.
+/// Builds a pod that tests the images of a StatefulSet by running the server and the backup tool
+/// with `--version`.
+///
+/// The pod has the placement and the permissions of the StatefulSet's pods. Its name contains a
+/// hash of its content.
 pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet) -> Pod {
     let template = set.spec.clone().unwrap_or_default().template;
     check_pod(cluster, &template, image_check_spec(cluster, &template))
 }
 
-/// A pod that runs only when Kubernetes has what the pods of `template` need: the Secrets and
-/// ConfigMaps of the `wanted` settings, and room. It has the `good` image, and starts no server.
+/// Builds a pod that can run only if the pods of `template` could start, which requires the Secrets
+/// and ConfigMaps of the `desired` settings, and capacity on a node.
+///
+/// The pod uses the image of the `last_good` settings, and does not start a server.
 pub(crate) fn start_check_pod(
     cluster: &ValidatedClusterSpec,
     template: &PodTemplateSpec,
-    wanted: &RevertibleSettings,
-    good: &RevertibleSettings,
+    desired: &RevertibleSettings,
+    last_good: &RevertibleSettings,
 ) -> Pod {
-    let like = template.spec.clone().unwrap_or_default();
-    let is_referred = |env: &&EnvVar| {
-        env.value_from
-            .as_ref()
-            .is_some_and(|from| from.secret_key_ref.is_some() || from.config_map_key_ref.is_some())
-    };
-    // A claim may admit only one pod.
-    let is_shared = |volume: &Volume| {
-        volume.persistent_volume_claim.is_none()
-            && wanted.pod.volumes.iter().any(|own| own.name == volume.name)
-    };
-    let mut volumes = Vec::from_iter(like.volumes.into_iter().flatten().filter(is_shared));
-    // A pod waits for the Secret of a volume, but not for one to pull images.
-    let mut pull_secrets = wanted.pod.image_pull_secrets.clone();
-    pull_secrets.retain(|secret| !good.pod.image_pull_secrets.contains(secret));
-    volumes.extend(
-        pull_secrets
-            .into_iter()
-            .enumerate()
-            .map(|(index, secret)| Volume {
-                name: format!("{IMAGE_CHECK}-{index}"),
-                secret: Some(SecretVolumeSource {
-                    secret_name: Some(secret.name),
-                    ..SecretVolumeSource::default()
-                }),
-                ..Volume::default()
-            }),
-    );
-    let mounts = volumes.iter().map(|volume| VolumeMount {
-        name: volume.name.clone(),
-        mount_path: format!("/{IMAGE_CHECK}/{}", volume.name),
-        ..VolumeMount::default()
-    });
+    let server_pod = template.spec.clone().unwrap_or_default();
+    let volumes = start_check_volumes(&server_pod, &desired.pod, &last_good.pod);
+    let resources_changed = desired.resources != last_good.resources;
+
+    // A single container refers to everything that the server's containers need.
     let mut spec = image_check_spec(cluster, template);
     spec.containers.truncate(1);
-    if let Some((container, server)) = spec.containers.first_mut().zip(like.containers.first()) {
-        container.image = Some(good.image.clone());
-        let others = || {
-            wanted
-                .pod
-                .init_containers
-                .iter()
-                .chain(&wanted.pod.sidecars)
-        };
-        let variables = others().flat_map(|other| other.env.iter().flatten());
-        let variables = wanted.pod.env.iter().chain(variables).filter(is_referred);
-        container.env = Some(variables.cloned().collect());
-        container.env_from = Some(
-            others()
-                .flat_map(|c| c.env_from.clone())
-                .flatten()
-                .collect(),
-        );
-        container.volume_mounts = Some(mounts.collect());
-        if wanted.resources != good.resources {
+    if let Some((container, server)) = spec
+        .containers
+        .first_mut()
+        .zip(server_pod.containers.first())
+    {
+        container.image = Some(last_good.image.clone());
+        copy_env_references(container, &desired.pod);
+        container.volume_mounts = Some(volumes.iter().map(start_check_mount).collect());
+        if resources_changed {
             container.resources.clone_from(&server.resources);
         }
     }
     spec.volumes = Some(volumes);
-    let placement = |pod: &PodOverrides| {
-        let spread = (pod.zone_spread, pod.topology_spread_constraints.clone());
-        (pod.affinity.clone(), pod.anti_affinity, spread)
-    };
-    if placement(&wanted.pod) != placement(&good.pod) {
-        spec.affinity = like.affinity;
-        spec.topology_spread_constraints = like.topology_spread_constraints;
-    } else if wanted.resources == good.resources
-        && wanted.pod.priority_class_name != good.pod.priority_class_name
-    {
-        // A pod that also needs more room could preempt the servers.
-        spec.priority_class_name = like.priority_class_name;
+
+    let priority_changed = desired.pod.priority_class_name != last_good.pod.priority_class_name;
+    if !has_same_placement(&desired.pod, &last_good.pod) {
+        spec.affinity = server_pod.affinity;
+        spec.topology_spread_constraints = server_pod.topology_spread_constraints;
+    } else if priority_changed && !resources_changed {
+        // With both the new priority and new resources, the test pod could preempt the servers.
+        spec.priority_class_name = server_pod.priority_class_name;
     }
+
     check_pod(cluster, template, spec)
 }
 
+/// Returns the volumes that make a start check wait for the user's Secrets and ConfigMaps.
+fn start_check_volumes(
+    server_pod: &PodSpec,
+    desired: &PodOverrides,
+    last_good: &PodOverrides,
+) -> Vec<Volume> {
+    // Claims are skipped, because a claim may allow only one pod to mount it.
+    let is_shareable = |volume: &&Volume| {
+        volume.persistent_volume_claim.is_none()
+            && desired
+                .volumes
+                .iter()
+                .any(|extra| extra.name == volume.name)
+    };
+    let user_volumes = server_pod
+        .volumes
+        .iter()
+        .flatten()
+        .filter(is_shareable)
+        .cloned();
+
+    // A pod waits for the Secret of a volume, but not for an image pull Secret. New pull Secrets
+    // are therefore mounted as volumes.
+    let pull_secret_volumes = desired
+        .image_pull_secrets
+        .iter()
+        .filter(|secret| !last_good.image_pull_secrets.contains(secret))
+        .enumerate()
+        .map(|(index, secret)| Volume {
+            name: format!("{IMAGE_CHECK}-{index}"),
+            secret: Some(SecretVolumeSource {
+                secret_name: Some(secret.name.clone()),
+                ..SecretVolumeSource::default()
+            }),
+            ..Volume::default()
+        });
+
+    user_volumes.chain(pull_secret_volumes).collect()
+}
+
+fn start_check_mount(volume: &Volume) -> VolumeMount {
+    VolumeMount {
+        name: volume.name.clone(),
+        mount_path: format!("/{IMAGE_CHECK}/{}", volume.name),
+        ..VolumeMount::default()
+    }
+}
+
+/// Gives `container` all variables of `pod` and its additional containers that come from Secrets
+/// or ConfigMaps.
+fn copy_env_references(container: &mut Container, pod: &PodOverrides) {
+    let extra_containers = || pod.init_containers.iter().chain(&pod.sidecars);
+    let is_reference = |env: &&EnvVar| {
+        env.value_from
+            .as_ref()
+            .is_some_and(|from| from.secret_key_ref.is_some() || from.config_map_key_ref.is_some())
+    };
+
+    let extra_env = extra_containers().flat_map(|extra| extra.env.iter().flatten());
+    let references = pod.env.iter().chain(extra_env).filter(is_reference);
+    container.env = Some(references.cloned().collect());
+
+    let sources = extra_containers().flat_map(|extra| extra.env_from.iter().flatten());
+    container.env_from = Some(sources.cloned().collect());
+}
+
+/// Returns whether two pods have the same affinity and zone spread settings.
+fn has_same_placement(a: &PodOverrides, b: &PodOverrides) -> bool {
+    a.affinity == b.affinity
+        && a.anti_affinity == b.anti_affinity
+        && a.zone_spread == b.zone_spread
+        && a.topology_spread_constraints == b.topology_spread_constraints
+}
+
+/// Builds the spec of a pod that runs the images of `template` with `--version`.
 fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) -> PodSpec {
-    let like = template.spec.clone().unwrap_or_default();
-    let mut others = like
+    let server_pod = template.spec.clone().unwrap_or_default();
+    let mut all_containers = server_pod
         .containers
         .iter()
-        .chain(like.init_containers.iter().flatten());
-    let tools = others.find(|container| is_tool(container, &cluster.broker.tools_image));
+        .chain(server_pod.init_containers.iter().flatten());
+    let tools = all_containers.find(|container| is_tool(container, &cluster.broker.tools_image));
+
     let mut resources = pod::resources(None, "10m", "32Mi", MEMORY_LIMIT_MIB);
-    // Users cannot set the resources of this pod, and their ResourceQuota may want a CPU limit.
+    // Users cannot set the resources of this pod, and their ResourceQuota may require a CPU limit.
     let limits = resources.limits.get_or_insert_default();
     limits.insert("cpu".to_owned(), Quantity("500m".to_owned()));
-    let containers = like
+
+    let containers = server_pod
         .containers
         .first()
         .into_iter()
         .chain(tools)
-        .map(|own| Container {
-            name: format!("{IMAGE_CHECK}-{}", own.name),
-            image: own.image.clone(),
-            image_pull_policy: own.image_pull_policy.clone(),
+        .map(|original| Container {
+            name: format!("{IMAGE_CHECK}-{}", original.name),
+            image: original.image.clone(),
+            image_pull_policy: original.image_pull_policy.clone(),
             args: Some(vec!["--version".to_owned()]),
             resources: Some(resources.clone()),
             security_context: Some(container_security()),
-            termination_message_policy: own.termination_message_policy.clone(),
+            termination_message_policy: original.termination_message_policy.clone(),
             ..Container::default()
         });
+
     PodSpec {
         containers: containers.collect(),
         restart_policy: Some("Never".to_owned()),
         termination_grace_period_seconds: Some(1),
-        affinity: like
+        affinity: server_pod
             .affinity
-            .and_then(|all| all.node_affinity)
+            .and_then(|affinity| affinity.node_affinity)
             .map(|nodes| Affinity {
                 node_affinity: Some(nodes),
                 ..Affinity::default()
             }),
-        node_selector: like.node_selector,
-        tolerations: like.tolerations,
-        image_pull_secrets: like.image_pull_secrets,
-        service_account_name: like.service_account_name,
+        node_selector: server_pod.node_selector,
+        tolerations: server_pod.tolerations,
+        image_pull_secrets: server_pod.image_pull_secrets,
+        service_account_name: server_pod.service_account_name,
         automount_service_account_token: Some(false),
         enable_service_links: Some(false),
-        security_context: like.security_context,
+        security_context: server_pod.security_context,
         ..PodSpec::default()
     }
 }
 
+/// Builds a test pod from `spec` and the metadata of `template`, and names it after its content.
 fn check_pod(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec, spec: PodSpec) -> Pod {
-    let given = template.metadata.clone().unwrap_or_default();
-    let mut labels = given.labels.unwrap_or_default();
+    let metadata_template = template.metadata.clone().unwrap_or_default();
+    let mut labels = metadata_template.labels.unwrap_or_default();
     labels.remove(LABEL_GROUP);
     for name in [LABEL_COMPONENT, "app.kubernetes.io/component"] {
         labels.insert(name.to_owned(), IMAGE_CHECK.to_owned());
     }
+
     // Types of k8s-openapi always serialize.
-    let content = serde_json::to_vec(&(&spec, &labels, &given.annotations)).unwrap_or_default();
+    let content =
+        serde_json::to_vec(&(&spec, &labels, &metadata_template.annotations)).unwrap_or_default();
     let name = names::image_check(&cluster.name, &config_hash(&content));
+
     Pod {
         metadata: ObjectMeta {
             labels: Some(labels),
-            annotations: given.annotations,
+            annotations: metadata_template.annotations,
             ..meta(cluster, name, None, None)
         },
         spec: Some(spec),

@@ -1,4 +1,5 @@
-//! What listeners add to a cluster: ports of the containers, a key of the servers, and Services.
+//! What listeners add to a cluster: container ports, the servers' key `externalListeners`, and
+//! Services.
 
 use ::config::listeners::{ExternalListener, ExternalListeners};
 use ::config::properties::environment_name;
@@ -21,7 +22,7 @@ use crate::validate::ValidatedClusterSpec;
 
 const KEY: &str = "externalListeners";
 
-/// The ends of the names of a listener's ports in a container.
+/// The suffixes of the names of a listener's container ports.
 const MAIN: &str = "main";
 const FAST: &str = "fast";
 const GRPC: &str = "grpc";
@@ -30,138 +31,169 @@ fn port_name(listener: &ListenerSpec, kind: &str) -> String {
     format!("{}-{kind}", listener.name)
 }
 
-/// The ports of all listeners in the container of a server.
+/// Returns the container ports of all listeners for a server.
 pub(super) fn ports(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> Vec<ContainerPort> {
-    let mut all = Vec::new();
+    let mut ports = Vec::new();
     for (position, listener) in (0..).zip(&cluster.listeners) {
-        let own = container_ports(position);
-        let ports = match component {
-            ClusterComponent::NameServer => vec![(MAIN, own.main, NAME_SERVER_PORT)],
+        // Each entry has the name suffix, the container port, and the standard port for HostPort.
+        let numbers = container_ports(position);
+        let entries = match component {
+            ClusterComponent::NameServer => vec![(MAIN, numbers.main, NAME_SERVER_PORT)],
             ClusterComponent::Broker => vec![
-                (MAIN, own.main, BROKER_PORT),
-                (FAST, own.fast, BROKER_VIP_PORT),
-                (GRPC, own.grpc, BROKER_GRPC_PORT),
+                (MAIN, numbers.main, BROKER_PORT),
+                (FAST, numbers.fast, BROKER_VIP_PORT),
+                (GRPC, numbers.grpc, BROKER_GRPC_PORT),
             ],
             ClusterComponent::Console => Vec::new(),
         };
-        all.extend(
-            ports
-                .into_iter()
-                .map(|(kind, port, standard)| ContainerPort {
-                    name: Some(port_name(listener, kind)),
-                    container_port: port,
-                    host_port: (listener.r#type == ListenerType::HostPort).then_some(standard),
-                    protocol: Some("TCP".to_owned()),
-                    ..ContainerPort::default()
-                }),
-        );
+
+        for (kind, container_port, standard_port) in entries {
+            ports.push(ContainerPort {
+                name: Some(port_name(listener, kind)),
+                container_port,
+                host_port: (listener.r#type == ListenerType::HostPort).then_some(standard_port),
+                protocol: Some("TCP".to_owned()),
+                ..ContainerPort::default()
+            });
+        }
     }
-    all
+    ports
 }
 
-/// The ports that a NetworkPolicy admits. Until its restart, a pod has a listener at its former
-/// position, so all positions count.
+/// Returns the listener ports that a NetworkPolicy must allow.
+///
+/// These are the ports of all possible list positions, because a pod keeps serving a listener on
+/// the ports of its former position until the pod restarts.
 pub(super) fn admitted_ports(cluster: &ValidatedClusterSpec) -> impl Iterator<Item = i32> {
     let count = if cluster.listeners.is_empty() {
         0
     } else {
         MAX_LISTENERS
     };
-    let all = (0..).take(count).map(container_ports);
-    all.flat_map(|own| [own.fast, own.grpc, own.main])
+    (0..)
+        .take(count)
+        .map(container_ports)
+        .flat_map(|ports| [ports.fast, ports.grpc, ports.main])
 }
 
-/// The key `externalListeners` of a server, if the cluster has any. It must match the ports of the
-/// pod, so it is not in the file, which a container reads again when it restarts.
+/// Returns the environment variable for a server's key `externalListeners`, if the cluster has
+/// listeners.
+///
+/// The key must match the ports of the pod. It is therefore not in the configuration file, which a
+/// restarted container would read in a newer version.
 pub(super) fn environment(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> Option<EnvVar> {
-    let number = |port: i32| u16::try_from(port).unwrap_or_default();
+    let to_u16 = |port: i32| u16::try_from(port).unwrap_or_default();
     let entry = |(position, listener): (i32, &ListenerSpec)| ExternalListener {
         name: listener.name.clone(),
-        port: number(container_ports(position).main),
+        port: to_u16(container_ports(position).main),
         grpc_port: match component {
-            ClusterComponent::Broker => number(container_ports(position).grpc),
+            ClusterComponent::Broker => to_u16(container_ports(position).grpc),
             ClusterComponent::NameServer | ClusterComponent::Console => 0,
         },
         requires_tls: listener
             .tls
             .map(|tls| tls.mode == SecurityEnforcementMode::Enforcing),
     };
-    let all = ExternalListeners((0..).zip(&cluster.listeners).map(entry).collect());
-    (!all.0.is_empty() && component != ClusterComponent::Console).then(|| EnvVar {
+
+    let listeners = ExternalListeners((0..).zip(&cluster.listeners).map(entry).collect());
+    (!listeners.0.is_empty() && component != ClusterComponent::Console).then(|| EnvVar {
         name: environment_name(KEY),
-        value: Some(all.to_string()),
+        value: Some(listeners.to_string()),
         value_from: None,
     })
 }
 
-/// The listeners that a pod was made with.
+/// Returns the listeners with which a pod was created.
 pub fn listeners_of(pod: &PodSpec) -> Vec<ExternalListener> {
     let name = environment_name(KEY);
-    let mut variables = pod
+    let variable = pod
         .containers
         .iter()
         .take(1)
-        .flat_map(|own| own.env.iter().flatten());
-    let value = variables.find(|env| env.name == name);
-    let all = value.and_then(|env| ExternalListeners::parse(env.value.as_deref()?));
-    all.unwrap_or_default().0
+        .flat_map(|server| server.env.iter().flatten())
+        .find(|env| env.name == name);
+    let listeners = variable.and_then(|env| ExternalListeners::parse(env.value.as_deref()?));
+    listeners.unwrap_or_default().0
 }
 
-/// The Services of a listener. With HostPort none is needed.
+/// Builds the Services of a listener. A HostPort listener needs none.
 pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) -> Vec<Service> {
-    let kind = match listener.r#type {
+    let service_type = match listener.r#type {
         ListenerType::NodePort => "NodePort",
         ListenerType::LoadBalancer => "LoadBalancer",
         ListenerType::ClusterIP => "ClusterIP",
         ListenerType::HostPort => return Vec::new(),
     };
-    // A pod without a port of this name is no endpoint. So no client reaches a pod that does not
-    // have the listener yet, or reaches another listener at the same number.
+
+    // The target ports are named, and a pod without a port of that name is not an endpoint. So a
+    // client cannot reach a pod that lacks the listener, or another listener on the same number.
     let port = |name: &str, port: i32, target: &str, node_port: Option<i32>| ServicePort {
         name: Some(name.to_owned()),
         port,
         protocol: Some("TCP".to_owned()),
         target_port: Some(IntOrString::String(port_name(listener, target))),
-        node_port: node_port.filter(|_| listener.r#type == ListenerType::NodePort),
+        node_port: if listener.r#type == ListenerType::NodePort {
+            node_port
+        } else {
+            None
+        },
         ..ServicePort::default()
     };
-    let derive = |own: Service, is_name_server: bool, ports: Vec<ServicePort>| {
-        let host = listener.host_of(&own.name_any(), is_name_server);
-        derive_service(own, kind, listener, host.as_deref(), ports)
+    let derive = |internal: Service, is_name_server: bool, ports: Vec<ServicePort>| {
+        let host = listener.host_of(&internal.name_any(), is_name_server);
+        derive_service(internal, service_type, listener, host.as_deref(), ports)
     };
-    let entry = port("remoting", NAME_SERVER_PORT, MAIN, listener.first_port);
-    let mut services = vec![derive(name_server_service(cluster), true, vec![entry])];
+
+    let name_server_port = port("remoting", NAME_SERVER_PORT, MAIN, listener.first_port);
+    let mut services = vec![derive(
+        name_server_service(cluster),
+        true,
+        vec![name_server_port],
+    )];
+
     if let Some(number) = listener.grpc_bootstrap_port {
-        let open = vec![port("grpc", number, GRPC, Some(number))];
-        services.push(derive(grpc_bootstrap_service(cluster), false, open));
+        let service_ports = vec![port("grpc", number, GRPC, Some(number))];
+        services.push(derive(
+            grpc_bootstrap_service(cluster),
+            false,
+            service_ports,
+        ));
     }
+
     for group in cluster.broker.group_numbers() {
         for ordinal in 0..cluster.broker.replicas(group) {
-            let chosen = numbered_ports(listener, group, ordinal);
-            if chosen.is_none() && listener.first_port.is_some() {
+            let numbers = numbered_ports(listener, group, ordinal);
+            // The listener has no ports for a broker that is being removed.
+            if numbers.is_none() && listener.first_port.is_some() {
                 continue;
             }
-            let open = vec![
-                port("remoting", BROKER_PORT, MAIN, chosen.map(|p| p.main)),
-                port("fast", BROKER_VIP_PORT, FAST, chosen.map(|p| p.fast)),
-                port("grpc", BROKER_GRPC_PORT, GRPC, chosen.map(|p| p.grpc)),
+            let service_ports = vec![
+                port("remoting", BROKER_PORT, MAIN, numbers.map(|p| p.main)),
+                port("fast", BROKER_VIP_PORT, FAST, numbers.map(|p| p.fast)),
+                port("grpc", BROKER_GRPC_PORT, GRPC, numbers.map(|p| p.grpc)),
             ];
-            services.push(derive(broker_service(cluster, group, ordinal), false, open));
+            services.push(derive(
+                broker_service(cluster, group, ordinal),
+                false,
+                service_ports,
+            ));
         }
     }
+
     services
 }
 
-/// A Service with the same pods and labels as this one.
+/// Derives a listener's Service from an internal Service. The new Service selects the same pods and
+/// keeps the labels.
 fn derive_service(
     mut service: Service,
-    kind: &str,
+    service_type: &str,
     listener: &ListenerSpec,
     host: Option<&str>,
     ports: Vec<ServicePort>,
@@ -170,31 +202,41 @@ fn derive_service(
     service.metadata.name = Some(names::listener_service(&name, &listener.name));
     service.labels_mut().extend([
         (LABEL_LISTENER.to_owned(), listener.name.clone()),
-        (LABEL_LISTENER_TYPE.to_owned(), kind.to_owned()),
+        (LABEL_LISTENER_TYPE.to_owned(), service_type.to_owned()),
     ]);
-    let of_broker = listener
+
+    // The broker's own annotations come last, so that they override those of the listener.
+    let broker_annotations = listener
         .broker(&name)
         .into_iter()
-        .flat_map(|own| &own.annotations);
-    for (key, value) in listener.annotations.iter().chain(of_broker) {
+        .flat_map(|broker| &broker.annotations);
+    for (key, value) in listener.annotations.iter().chain(broker_annotations) {
         if host.is_some() || !value.contains(HOST_PLACEHOLDER) {
             let value = value.replace(HOST_PLACEHOLDER, host.unwrap_or_default());
             service.annotations_mut().insert(key.clone(), value);
         }
     }
-    let own = service.spec.take().unwrap_or_default();
-    let balanced = listener.r#type == ListenerType::LoadBalancer;
-    let ranges = listener.load_balancer_source_ranges.clone();
+
+    let internal_spec = service.spec.take().unwrap_or_default();
+    let (load_balancer_class, source_ranges) = if listener.r#type == ListenerType::LoadBalancer {
+        (
+            listener.load_balancer_class.clone(),
+            listener.load_balancer_source_ranges.clone(),
+        )
+    } else {
+        (None, Vec::new())
+    };
     service.spec = Some(ServiceSpec {
-        type_: Some(kind.to_owned()),
+        type_: Some(service_type.to_owned()),
         ports: Some(ports),
-        load_balancer_class: listener.load_balancer_class.clone().filter(|_| balanced),
-        load_balancer_source_ranges: Some(ranges).filter(|r| balanced && !r.is_empty()),
+        load_balancer_class,
+        load_balancer_source_ranges: (!source_ranges.is_empty()).then_some(source_ranges),
         external_traffic_policy: listener
             .external_traffic_policy
             .map(|p| p.as_str().to_owned()),
         ip_family_policy: listener.ip_family_policy.map(|p| p.as_str().to_owned()),
-        ..own
+        ..internal_spec
     });
+
     service
 }

@@ -1,9 +1,12 @@
-//! What a move from Apache RocketMQ adds to the StatefulSets (`docs/migration.md`).
+//! What a migration from Apache RocketMQ adds to the StatefulSets (`docs/migration.md`).
 
 use crate::validate::ValidatedClusterSpec;
 
-/// What the files of a group's stage depend on, so that a takeover does not wait like an update of
-/// the operator.
+/// Returns a string that identifies the migration settings on which a group's configuration files
+/// depend.
+///
+/// The string is recorded with the pod settings, so that a takeover is not deferred like a change
+/// from a new operator version.
 pub(super) fn stage(cluster: &ValidatedClusterSpec, group: Option<i32>) -> Option<String> {
     let (group, migration) = group.zip(cluster.broker.migration.as_ref())?;
     let follows = cluster.broker.follows_source(group);

@@ -61,8 +61,8 @@ pub const CONTROLLER_PORT: i32 = 9879;
 pub const BROKER_PORT: i32 = 10911;
 /// Fast port of a broker, which serves everything but pulls.
 pub const BROKER_VIP_PORT: i32 = 10909;
-/// Port of a broker for gRPC clients. Clients rely on its distance from the main port, which is the
-/// same on all brokers.
+/// Port of a broker for gRPC clients. Clients rely on its offset from the main port being the same
+/// on all brokers.
 pub const BROKER_GRPC_PORT: i32 = 8081;
 /// Port for replication to slaves.
 pub const BROKER_HA_PORT: i32 = 10912;
@@ -74,7 +74,7 @@ pub const CONSOLE_PORT: i32 = 8090;
 pub const NAME_SERVER_HTTP_PORT: i32 = 9877;
 /// Port for probes and metrics of a broker.
 pub const BROKER_HTTP_PORT: i32 = 10913;
-/// Port of the sidecar that makes backups, for its metrics and for backups on request.
+/// Port of the backup sidecar, for its metrics and for on-demand backups.
 pub const BACKUP_PORT: i32 = 10914;
 
 /// The cluster to which an object belongs. The operator's watches select objects by this label.
@@ -83,38 +83,41 @@ pub const LABEL_CLUSTER: &str = "rocketcluster.io/cluster";
 pub const LABEL_GROUP: &str = "rocketcluster.io/group";
 /// The listener to which a Service belongs.
 pub const LABEL_LISTENER: &str = "rocketcluster.io/listener";
-/// Beside [`LABEL_LISTENER`]: the type of the Service, for those who read only its metadata.
+/// The type of a listener's Service, for watches that read only metadata. It accompanies
+/// [`LABEL_LISTENER`].
 pub const LABEL_LISTENER_TYPE: &str = "rocketcluster.io/listener-type";
-/// `namesrv`, `broker` or `console`.
+/// The kind of pod to which an object belongs: `namesrv`, `broker` or `console`.
 pub const LABEL_COMPONENT: &str = "rocketcluster.io/component";
-/// The label in which Kubernetes gives the name of a StatefulSet's pod.
+/// The label in which Kubernetes stores the name of a StatefulSet's pod.
 pub const LABEL_POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-/// The label in which Kubernetes gives the zone of a node; newer versions copy it to its pods.
+/// The label in which Kubernetes stores the zone of a node. Newer versions copy it to the node's
+/// pods.
 pub const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
-/// Marks objects that the operator may delete when they are no longer wanted.
+/// Marks the objects that the operator may delete when the spec no longer requires them.
 pub const LABEL_MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Value of [`LABEL_MANAGED_BY`].
 pub const MANAGED_BY: &str = "rocketcluster-operator";
-/// Hash of the content of a ConfigMap, for people. The operator compares the hashes that processes
-/// report.
+/// The hash of a ConfigMap's content, for information only. The operator compares the hashes that
+/// the processes report instead.
 pub const ANNOTATION_CONFIG_HASH: &str = "rocketcluster.io/config-hash";
 
-/// On a volume claim: its broker group was drained or given up, or has never taken messages. So it
-/// may be removed.
+/// Marks a volume claim that may be deleted, because its broker group was drained, was given up, or
+/// never accepted messages.
 pub const ANNOTATION_RELEASED: &str = "rocketcluster.io/released";
-/// On a volume claim: the storage class that the spec asked for when it was made; empty for the
-/// default class. Kubernetes, or a restore, may have given the claim another one.
+/// Records on a volume claim which storage class the spec requested when the claim was created. It
+/// is empty for the default class. Kubernetes or a restore may have given the claim a different
+/// class.
 pub const ANNOTATION_STORAGE_CLASS: &str = "rocketcluster.io/storage-class";
-/// On a pod: `in-turn` restarts it when the checks of a rolling restart allow it, `now` without
-/// them.
+/// Requests the restart of a pod. With `in-turn`, the pod restarts when the checks of a rolling
+/// restart allow it. With `now`, the checks are skipped.
 pub const ANNOTATION_RESTART: &str = "rocketcluster.io/restart";
-/// On a pod: rolling restarts do not wait for it.
+/// Marks a pod that rolling restarts do not wait for.
 pub const ANNOTATION_IGNORE: &str = "rocketcluster.io/ignore";
-/// On a pod: `true` gives the broker an empty volume, and it copies everything from its master or
-/// leader.
+/// Requests the rebuild of a broker pod. With `true`, the broker gets an empty volume and copies
+/// all data from its master or leader.
 pub const ANNOTATION_REBUILD: &str = "rocketcluster.io/rebuild";
-/// The value of [`ANNOTATION_REBUILD`] that also gives up a volume out of reach whose messages no
-/// master has.
+/// The value of [`ANNOTATION_REBUILD`] that also discards an unreachable volume, even if no master
+/// has its messages.
 pub const REBUILD_ACCEPT_LOSS: &str = "accept-loss";
 
 /// Path of the configuration files in a pod.
@@ -153,18 +156,18 @@ pub struct DesiredKubeObjects {
     pub services: Vec<Service>,
     pub pod_disruption_budgets: Vec<PodDisruptionBudget>,
     pub network_policies: Vec<NetworkPolicy>,
-    /// Applied after the others, because their pods need them.
+    /// The StatefulSets are applied after the objects above, because their pods need those objects.
     pub stateful_sets: Vec<StatefulSet>,
-    /// The console's. They come last, so that a problem with them keeps nothing else from being
-    /// changed.
+    /// The console's Deployment. The console's objects come last, so that a problem with them does
+    /// not block other changes.
     pub deployments: Vec<Deployment>,
     pub ingresses: Vec<Ingress>,
-    /// One for each StatefulSet. A plan also writes them into the objects.
+    /// One record for each StatefulSet. A plan also writes the records into the objects.
     pub records: StatefulSetRecords,
 }
 
 impl DesiredKubeObjects {
-    /// The configuration file with which a pod should run.
+    /// Returns the configuration file with which a pod should run.
     pub fn config_of(&self, pod: &str) -> Option<&str> {
         let key = format!("{pod}.conf");
         self.config_maps
@@ -200,6 +203,7 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
         ingresses: Vec::new(),
         records: StatefulSetRecords::new(),
     };
+
     for group in cluster.broker.group_numbers() {
         objects.config_maps.push(broker_config_map(cluster, group));
         objects.services.push(broker_group_service(cluster, group));
@@ -212,7 +216,9 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
             .stateful_sets
             .push(stateful_set::broker(cluster, group));
     }
-    // Behind those that belong to StatefulSets.
+
+    // This must come after the ConfigMaps of the StatefulSets, which are paired with them by
+    // position.
     objects
         .config_maps
         .extend(backup::restore_config_map(cluster));
@@ -221,16 +227,19 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
             .services
             .extend(listeners::services(cluster, listener));
     }
+
     console::add(cluster, &mut objects);
-    for (set, files) in objects.stateful_sets.iter().zip(&objects.config_maps) {
+
+    for (set, config) in objects.stateful_sets.iter().zip(&objects.config_maps) {
         objects
             .records
-            .insert(set.name_any(), record(cluster, set, files));
+            .insert(set.name_any(), record(cluster, set, config));
     }
+
     objects
 }
 
-/// What a StatefulSet and its ConfigMap were made from.
+/// Builds the record of the settings from which a StatefulSet and its ConfigMap were generated.
 fn record(
     cluster: &ValidatedClusterSpec,
     set: &StatefulSet,
@@ -240,9 +249,13 @@ fn record(
         .labels()
         .get(LABEL_GROUP)
         .and_then(|group| group.parse().ok());
-    let spec_hash = group.map_or(&cluster.asked.name_server, |_| &cluster.asked.broker);
+    let spec_hash = match group {
+        None => &cluster.asked.name_server,
+        Some(_) => &cluster.asked.broker,
+    };
     let stages = [failover::stage, migration::stage].map(|stage| stage(cluster, group));
     let pool = group.map(|group| BrokerPool::clone(&cluster.broker.pool(group)));
+
     let applied = AppliedPodSettings {
         operator_version: cluster.operator_version.clone(),
         spec_hash: spec_hash.clone(),
@@ -259,6 +272,7 @@ fn record(
         tools_image: cluster.broker.tools_image.clone(),
         config_hashes: config_hashes(files.data.as_ref()),
     };
+
     let broker = &cluster.broker;
     match group {
         None => StatefulSetRecord {
@@ -283,7 +297,8 @@ fn record(
     }
 }
 
-/// The role of a broker by its ordinal; `None` if the master of its group is elected.
+/// Returns the fixed role of a broker, which follows from its ordinal, or `None` if its group
+/// elects the master.
 pub fn configured_role(
     cluster: &ValidatedClusterSpec,
     group: i32,
@@ -297,7 +312,7 @@ pub fn configured_role(
     }
 }
 
-/// The port on which the brokers of a group reach each other, with its name.
+/// Returns the name and number of the port on which the brokers of a group replicate.
 pub(crate) fn replication_port(mode: ClusterMode) -> (&'static str, i32) {
     match mode {
         ClusterMode::DLedger => ("raft", BROKER_RAFT_PORT),
@@ -305,7 +320,7 @@ pub(crate) fn replication_port(mode: ClusterMode) -> (&'static str, i32) {
     }
 }
 
-/// The port of the controller with its name, if the name servers host one.
+/// Returns the name and number of the controller's port, if the name servers host a controller.
 fn controller_port(cluster: &ValidatedClusterSpec) -> Option<(&'static str, i32)> {
     cluster
         .failover
@@ -313,7 +328,8 @@ fn controller_port(cluster: &ValidatedClusterSpec) -> Option<(&'static str, i32)
         .map(|_| ("controller", CONTROLLER_PORT))
 }
 
-/// Labels with the cluster and the purpose of an object.
+/// Returns the labels of an object: the user's labels, and those that identify its cluster and
+/// purpose.
 pub fn labels(
     cluster: &ValidatedClusterSpec,
     component: Option<ClusterComponent>,
@@ -321,6 +337,7 @@ pub fn labels(
 ) -> BTreeMap<String, String> {
     let mut labels = cluster.labels.clone();
     labels.extend(selector(&cluster.name, component, group));
+
     labels.insert(
         "app.kubernetes.io/name".to_owned(),
         "rocketcluster".to_owned(),
@@ -336,10 +353,12 @@ pub fn labels(
             component.as_str().to_owned(),
         );
     }
+
     labels
 }
 
-/// The labels by which pods are selected. They are part of every StatefulSet and can never change.
+/// Returns the labels by which pods are selected. They are part of every StatefulSet and can never
+/// change.
 pub fn selector(
     cluster: &str,
     component: Option<ClusterComponent>,
@@ -355,8 +374,8 @@ pub fn selector(
     labels
 }
 
-/// Name, namespace, labels and owner of an object. Kubernetes deletes it together with its
-/// RocketCluster.
+/// Builds the metadata of an object. The RocketCluster is its owner, so Kubernetes deletes the
+/// object together with the cluster.
 fn meta(
     cluster: &ValidatedClusterSpec,
     name: String,
@@ -374,8 +393,8 @@ fn meta(
                 name: cluster.name.clone(),
                 uid: uid.clone(),
                 controller: Some(true),
-                // This would need the permission to set finalizers on RocketClusters, and nothing
-                // here has to wait for the deletion.
+                // Blocking would require the permission to set finalizers on RocketClusters, and
+                // the deletion does not have to wait for any of these objects.
                 block_owner_deletion: None,
             }]
         }),
@@ -383,6 +402,7 @@ fn meta(
     }
 }
 
+/// Returns the default service account, or nothing if all pods use accounts of the user.
 fn service_accounts(cluster: &ValidatedClusterSpec) -> Vec<ServiceAccount> {
     let console = cluster.console.as_ref().map(|console| &console.pod);
     let mut pods = [&cluster.broker.pod, &cluster.name_server.pod]
@@ -391,6 +411,7 @@ fn service_accounts(cluster: &ValidatedClusterSpec) -> Vec<ServiceAccount> {
     if pods.all(|pod| pod.service_account_name.is_some()) {
         return Vec::new();
     }
+
     vec![ServiceAccount {
         metadata: meta(cluster, names::service_account(&cluster.name), None, None),
         automount_service_account_token: Some(false),
@@ -405,15 +426,16 @@ fn config_map(
     group: Option<i32>,
     data: BTreeMap<String, String>,
 ) -> ConfigMap {
-    let whole: String = data
+    let content: String = data
         .iter()
         .flat_map(|(file, text)| [file.as_str(), "\n", text.as_str()])
         .collect();
     let mut metadata = meta(cluster, name, Some(component), group);
     metadata.annotations = Some(BTreeMap::from([(
         ANNOTATION_CONFIG_HASH.to_owned(),
-        config_hash(whole.as_bytes()),
+        config_hash(content.as_bytes()),
     )]));
+
     ConfigMap {
         metadata,
         data: Some(data),
@@ -457,7 +479,7 @@ fn broker_config_map(cluster: &ValidatedClusterSpec, group: i32) -> ConfigMap {
     )
 }
 
-/// The keys that are set in running brokers of a group.
+/// Returns the dynamic keys that the operator sets in the running brokers of a group.
 fn dynamic_keys(cluster: &ValidatedClusterSpec, group: i32) -> BTreeSet<String> {
     let pods = 0..cluster.broker.replicas(group);
     pods.map(|ordinal| names::broker_pod(&cluster.name, group, ordinal))
@@ -478,7 +500,7 @@ fn ports(ports: &[(&str, i32)]) -> Vec<ServicePort> {
         .collect()
 }
 
-/// The Service for clients, whose name never changes.
+/// Builds the name servers' Service for clients. Its name never changes.
 fn name_server_service(cluster: &ValidatedClusterSpec) -> Service {
     Service {
         metadata: meta(
@@ -501,14 +523,16 @@ fn name_server_service(cluster: &ValidatedClusterSpec) -> Service {
     }
 }
 
-/// The Service for brokers. It also contains name servers that are not ready, because a new name
-/// server is ready only when brokers have registered.
+/// Builds the headless Service through which brokers find all name servers. It includes name
+/// servers that are not ready, because a new name server becomes ready only after brokers have
+/// registered with it.
 fn name_server_nodes_service(cluster: &ValidatedClusterSpec) -> Service {
-    let mut open = vec![
+    let mut named_ports = vec![
         ("remoting", NAME_SERVER_PORT),
         ("http", NAME_SERVER_HTTP_PORT),
     ];
-    open.extend(controller_port(cluster));
+    named_ports.extend(controller_port(cluster));
+
     Service {
         metadata: meta(
             cluster,
@@ -525,14 +549,14 @@ fn name_server_nodes_service(cluster: &ValidatedClusterSpec) -> Service {
                 Some(ClusterComponent::NameServer),
                 None,
             )),
-            ports: Some(ports(&open)),
+            ports: Some(ports(&named_ports)),
             ..ServiceSpec::default()
         }),
         ..Service::default()
     }
 }
 
-/// The Service that gRPC clients ask first. Any ready broker tells them the routes.
+/// Builds the Service that gRPC clients contact first. Any ready broker can give them the routes.
 fn grpc_bootstrap_service(cluster: &ValidatedClusterSpec) -> Service {
     let brokers = Some(ClusterComponent::Broker);
     Service {
@@ -547,17 +571,18 @@ fn grpc_bootstrap_service(cluster: &ValidatedClusterSpec) -> Service {
     }
 }
 
-/// The headless Service of a group: DNS names of its pods, for replication. It lists the ports
-/// that are reached at the IPs of pods, because a service mesh routes only those.
+/// Builds the headless Service of a group, which gives its pods DNS names for replication. It lists
+/// every port that is reached through a pod IP, because a service mesh routes only listed ports.
 fn broker_group_service(cluster: &ValidatedClusterSpec, group: i32) -> Service {
-    let mut open = vec![
+    let mut named_ports = vec![
         ("remoting", BROKER_PORT),
         replication_port(cluster.mode),
         ("http", BROKER_HTTP_PORT),
     ];
     if cluster.broker.backup.is_some() {
-        open.push(("backup", BACKUP_PORT));
+        named_ports.push(("backup", BACKUP_PORT));
     }
+
     Service {
         metadata: meta(
             cluster,
@@ -574,36 +599,41 @@ fn broker_group_service(cluster: &ValidatedClusterSpec, group: i32) -> Service {
                 Some(ClusterComponent::Broker),
                 Some(group),
             )),
-            ports: Some(ports(&open)),
+            ports: Some(ports(&named_ports)),
             ..ServiceSpec::default()
         }),
         ..Service::default()
     }
 }
 
-/// The Service of one broker. Its ClusterIP is the broker's address and stays the same when the pod
-/// restarts or moves. It also contains a pod that is not ready: clients want exactly this broker,
-/// and a broker that is stopping still serves pulls.
+/// Builds the Service of one broker. Its ClusterIP is the broker's address, which stays the same
+/// when the pod restarts or moves.
+///
+/// The Service includes the pod even while it is not ready, because clients need this specific
+/// broker, and a broker that is stopping still serves pulls.
 fn broker_service(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> Service {
-    let mut open = vec![
+    let mut named_ports = vec![
         ("remoting", BROKER_PORT),
         ("fast", BROKER_VIP_PORT),
         ("grpc", BROKER_GRPC_PORT),
     ];
-    // Name servers announce a master's replication port under this address. Stock slaves use it.
+    // Name servers announce a master's replication port under this address, and Apache RocketMQ
+    // slaves connect to it.
     if cluster.mode != ClusterMode::DLedger {
-        open.push(("ha", BROKER_HA_PORT));
+        named_ports.push(("ha", BROKER_HA_PORT));
     }
+
     let pod = names::broker_pod(&cluster.name, group, ordinal);
-    let mut selects = selector(&cluster.name, Some(ClusterComponent::Broker), Some(group));
-    selects.insert(LABEL_POD_NAME.to_owned(), pod.clone());
+    let mut pod_selector = selector(&cluster.name, Some(ClusterComponent::Broker), Some(group));
+    pod_selector.insert(LABEL_POD_NAME.to_owned(), pod.clone());
+
     Service {
         metadata: meta(cluster, pod, Some(ClusterComponent::Broker), Some(group)),
         spec: Some(ServiceSpec {
             type_: Some("ClusterIP".to_owned()),
             publish_not_ready_addresses: Some(true),
-            selector: Some(selects),
-            ports: Some(ports(&open)),
+            selector: Some(pod_selector),
+            ports: Some(ports(&named_ports)),
             ..ServiceSpec::default()
         }),
         ..Service::default()

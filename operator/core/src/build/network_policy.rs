@@ -13,16 +13,19 @@ use super::{
     BACKUP_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT, BROKER_VIP_PORT, CONSOLE_PORT,
     NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, listeners, meta, names, selector,
 };
+use crate::api;
 use crate::validate::ValidatedClusterSpec;
 
 /// The label with which Kubernetes marks every namespace.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 const DNS_PORT: i32 = 53;
-/// A policy sees the port behind a Service, and the DNS pods of OpenShift listen on this one.
+/// A policy applies to a Service's target port, and the DNS pods of OpenShift listen on this port.
 const OPENSHIFT_DNS_PORT: i32 = 5353;
 
-/// Admits clients, the other pods of the cluster, the operator, and readers of metrics. Probes come
-/// from the node, which every policy admits.
+/// Builds the NetworkPolicy, if the spec requests one.
+///
+/// The policy allows clients, the other pods of the cluster, the operator, and metrics scrapers.
+/// Probes need no rule, because they come from the node, which every policy allows.
 pub(super) fn build(cluster: &ValidatedClusterSpec) -> Option<NetworkPolicy> {
     let spec = cluster.network_policy.as_ref()?;
     let pods = selector(&cluster.name, None, None);
@@ -30,14 +33,43 @@ pub(super) fn build(cluster: &ValidatedClusterSpec) -> Option<NetworkPolicy> {
         pod_selector: Some(matching(pods.clone())),
         ..NetworkPolicyPeer::default()
     };
-    let namespace = (
+
+    let ingress = ingress_rules(cluster, spec, members.clone());
+    let egress = spec
+        .egress
+        .as_ref()
+        .map(|egress| egress_rules(egress, members));
+    let mut policy_types = vec!["Ingress".to_owned()];
+    if egress.is_some() {
+        policy_types.push("Egress".to_owned());
+    }
+
+    Some(NetworkPolicy {
+        metadata: meta(cluster, names::network_policy(&cluster.name), None, None),
+        spec: Some(NetworkPolicySpec {
+            pod_selector: Some(matching(pods)),
+            policy_types: Some(policy_types),
+            ingress: Some(ingress),
+            egress,
+        }),
+    })
+}
+
+/// Returns the rules for incoming connections. `members` selects the cluster's own pods.
+fn ingress_rules(
+    cluster: &ValidatedClusterSpec,
+    spec: &api::NetworkPolicySpec,
+    members: NetworkPolicyPeer,
+) -> Vec<NetworkPolicyIngressRule> {
+    let namespace_label = (
         NAMESPACE_NAME.to_owned(),
         cluster.operator_namespace.clone(),
     );
-    let operator = NetworkPolicyPeer {
-        namespace_selector: Some(matching(BTreeMap::from([namespace]))),
+    let operator = [NetworkPolicyPeer {
+        namespace_selector: Some(matching(BTreeMap::from([namespace_label]))),
         ..NetworkPolicyPeer::default()
-    };
+    }];
+
     let mut client_ports = vec![
         NAME_SERVER_PORT,
         BROKER_PORT,
@@ -49,54 +81,56 @@ pub(super) fn build(cluster: &ValidatedClusterSpec) -> Option<NetworkPolicy> {
     if cluster.broker.backup.is_some() {
         metrics_ports.push(BACKUP_PORT);
     }
-    // No peer means everybody.
-    let admit = |peers: &[NetworkPolicyPeer], also: &[NetworkPolicyPeer], open: &[i32]| {
+
+    let mut rules = vec![
         NetworkPolicyIngressRule {
-            from: (!peers.is_empty()).then(|| [peers, also].concat()),
-            ports: Some(ports("TCP", open)),
-        }
-    };
-    let operator = [operator];
-    let mut ingress = vec![
-        NetworkPolicyIngressRule {
-            from: Some(vec![members.clone()]),
+            from: Some(vec![members]),
             ports: None,
         },
-        admit(&spec.clients, &operator, &client_ports),
-        admit(&spec.metrics_clients, &operator, &metrics_ports),
+        allow(&spec.clients, &operator, &client_ports),
+        allow(&spec.metrics_clients, &operator, &metrics_ports),
     ];
     if cluster.console.is_some() {
-        ingress.push(match spec.console_clients.as_slice() {
-            [] => admit(&spec.clients, &operator, &[CONSOLE_PORT]),
-            peers => admit(peers, &[], &[CONSOLE_PORT]),
+        rules.push(match spec.console_clients.as_slice() {
+            [] => allow(&spec.clients, &operator, &[CONSOLE_PORT]),
+            peers => allow(peers, &[], &[CONSOLE_PORT]),
         });
     }
-    let egress = spec.egress.as_ref().map(|egress| {
-        let dns = ["UDP", "TCP"].map(|protocol| ports(protocol, &[DNS_PORT, OPENSHIFT_DNS_PORT]));
-        let own = [
-            NetworkPolicyEgressRule {
-                to: Some(vec![members]),
-                ports: None,
-            },
-            // The DNS server may be a pod, or a cache on the node.
-            NetworkPolicyEgressRule {
-                to: None,
-                ports: Some(dns.concat()),
-            },
-        ];
-        [&own, egress.additional_rules.as_slice()].concat()
-    });
-    let mut policy_types = vec!["Ingress".to_owned()];
-    policy_types.extend(egress.as_ref().map(|_| "Egress".to_owned()));
-    Some(NetworkPolicy {
-        metadata: meta(cluster, names::network_policy(&cluster.name), None, None),
-        spec: Some(NetworkPolicySpec {
-            pod_selector: Some(matching(pods)),
-            policy_types: Some(policy_types),
-            ingress: Some(ingress),
-            egress,
-        }),
-    })
+    rules
+}
+
+/// Returns a rule that opens `tcp_ports` to `peers` and `extra_peers`. If `peers` is empty, the
+/// rule opens the ports to everyone.
+fn allow(
+    peers: &[NetworkPolicyPeer],
+    extra_peers: &[NetworkPolicyPeer],
+    tcp_ports: &[i32],
+) -> NetworkPolicyIngressRule {
+    NetworkPolicyIngressRule {
+        from: (!peers.is_empty()).then(|| [peers, extra_peers].concat()),
+        ports: Some(ports("TCP", tcp_ports)),
+    }
+}
+
+/// Returns the rules for outgoing connections. `members` selects the cluster's own pods.
+fn egress_rules(
+    spec: &api::NetworkPolicyEgressSpec,
+    members: NetworkPolicyPeer,
+) -> Vec<NetworkPolicyEgressRule> {
+    let dns_ports = ["UDP", "TCP"].map(|protocol| ports(protocol, &[DNS_PORT, OPENSHIFT_DNS_PORT]));
+    let mut rules = vec![
+        NetworkPolicyEgressRule {
+            to: Some(vec![members]),
+            ports: None,
+        },
+        // Any destination is allowed, because the DNS server may be a pod or a cache on the node.
+        NetworkPolicyEgressRule {
+            to: None,
+            ports: Some(dns_ports.concat()),
+        },
+    ];
+    rules.extend_from_slice(&spec.additional_rules);
+    rules
 }
 
 fn matching(labels: BTreeMap<String, String>) -> LabelSelector {

@@ -1,4 +1,5 @@
-//! The pod template: one container with all restrictions that Kubernetes offers.
+//! The pod template of name servers, brokers and the console. The main container runs with all
+//! security restrictions that Kubernetes offers.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -21,20 +22,23 @@ use super::{
 use crate::api::{self, AntiAffinity, ClusterMode, ZoneSpread};
 use crate::validate::{ValidatedClusterSpec, size_bytes};
 
-/// Time limit for a start in seconds. After a crash, a large log has to be read again.
+/// The time limit for a server's startup, in seconds. After a crash, a broker may have to read a
+/// large log again.
 const STARTUP_SECONDS: i32 = 3_600;
 
-/// Without a minimum, pods would count as evenly spread if all nodes are in one zone.
+/// The minimum number of zones for `zoneSpread: Required`. Without a minimum, pods would count as
+/// evenly spread if all nodes were in one zone.
 const MIN_REQUIRED_ZONES: i32 = 2;
 
-/// The label in which Kubernetes gives the ordinal of a StatefulSet's pod.
+/// The label in which Kubernetes stores the ordinal of a StatefulSet's pod.
 const LABEL_ORDINAL: &str = "apps.kubernetes.io/pod-index";
 
 pub(super) struct PodTemplateParams<'a> {
     pub(super) cluster: &'a ValidatedClusterSpec,
     pub(super) component: ClusterComponent,
     pub(super) group: Option<i32>,
-    /// The ConfigMap with the files of a server, which also has a volume. The console has neither.
+    /// The name of the ConfigMap with a server's configuration files. It is `None` for the console,
+    /// which has neither configuration files nor a data volume.
     pub(super) config_map: Option<String>,
     pub(super) args: Vec<String>,
     pub(super) image: &'a str,
@@ -53,14 +57,18 @@ pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
         ),
         ClusterComponent::NameServer | ClusterComponent::Console => (None, None),
     };
+
     let mut init_containers = overrides.init_containers.clone();
     init_containers.extend(restore);
+
+    // The operator's labels take precedence over the user's.
     let mut all_labels = overrides.labels.clone();
     all_labels.extend(labels(pod.cluster, Some(pod.component), pod.group));
+
     PodTemplateSpec {
         metadata: Some(ObjectMeta {
             labels: Some(all_labels),
-            annotations: non_empty(overrides.annotations.clone()),
+            annotations: non_empty_map(overrides.annotations.clone()),
             ..ObjectMeta::default()
         }),
         spec: Some(PodSpec {
@@ -81,38 +89,42 @@ pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
                 .topology_spread_constraints
                 .clone()
                 .or_else(|| default_spread(pod)),
-            node_selector: non_empty(overrides.node_selector.clone()),
-            tolerations: Some(overrides.tolerations.clone()).filter(|list| !list.is_empty()),
+            node_selector: non_empty_map(overrides.node_selector.clone()),
+            tolerations: non_empty_list(overrides.tolerations.clone()),
             priority_class_name: overrides.priority_class_name.clone(),
-            image_pull_secrets: Some(overrides.image_pull_secrets.clone())
-                .filter(|list| !list.is_empty()),
-            init_containers: Some(init_containers).filter(|list| !list.is_empty()),
+            image_pull_secrets: non_empty_list(overrides.image_pull_secrets.clone()),
+            init_containers: non_empty_list(init_containers),
             containers: iter::once(container(pod))
                 .chain(backup)
                 .chain(overrides.sidecars.clone())
                 .collect(),
-            volumes: Some(volumes(pod)).filter(|list| !list.is_empty()),
+            volumes: non_empty_list(volumes(pod)),
             ..PodSpec::default()
         }),
     }
 }
 
-fn non_empty(map: BTreeMap<String, String>) -> Option<BTreeMap<String, String>> {
-    Some(map).filter(|map| !map.is_empty())
+fn non_empty_map(map: BTreeMap<String, String>) -> Option<BTreeMap<String, String>> {
+    (!map.is_empty()).then_some(map)
 }
 
-/// The resources of a container: those that are `given`, with these defaults for the rest. There is
-/// no default CPU limit, because throttling delays heartbeats and elections.
+fn non_empty_list<T>(list: Vec<T>) -> Option<Vec<T>> {
+    (!list.is_empty()).then_some(list)
+}
+
+/// Returns the `configured` resources of a container, with the other arguments as defaults for what
+/// is missing. There is no default CPU limit, because throttling delays heartbeats and elections.
 pub(super) fn resources(
-    given: Option<&ResourceRequirements>,
+    configured: Option<&ResourceRequirements>,
     cpu: &str,
     memory: &str,
     memory_limit_mib: u64,
 ) -> ResourceRequirements {
-    let mut resources = given.cloned().unwrap_or_default();
+    let mut resources = configured.cloned().unwrap_or_default();
     let limits = resources.limits.get_or_insert_default();
+
     for (name, default) in [("cpu", cpu), ("memory", memory)] {
-        // Kubernetes takes a limit as the request.
+        // If there is a limit, Kubernetes uses it as the default request.
         if !limits.contains_key(name) {
             let requests = resources.requests.get_or_insert_default();
             requests
@@ -120,23 +132,62 @@ pub(super) fn resources(
                 .or_insert_with(|| Quantity(default.to_owned()));
         }
     }
-    let request = resources.requests.iter().find_map(|all| all.get("memory"));
-    let larger = request.filter(|request| {
+
+    // The default memory limit is raised to the request, because it must not be lower.
+    let exceeds_default_limit = |request: &Quantity| {
         size_bytes(&request.0).is_none_or(|bytes| bytes > u128::from(memory_limit_mib) << 20)
-    });
-    let limit = larger
-        .cloned()
-        .unwrap_or_else(|| Quantity(format!("{memory_limit_mib}Mi")));
+    };
+    let memory_request = resources
+        .requests
+        .as_ref()
+        .and_then(|requests| requests.get("memory"));
+    let limit = match memory_request {
+        Some(request) if exceeds_default_limit(request) => request.clone(),
+        _ => Quantity(format!("{memory_limit_mib}Mi")),
+    };
     limits.entry("memory".to_owned()).or_insert(limit);
+
     resources
 }
 
+/// Builds the main container of a pod.
 fn container(pod: &PodTemplateParams<'_>) -> Container {
     let is_console = pod.component == ClusterComponent::Console;
+    let (probe_port, readiness_path) = if is_console {
+        (console::PORT_NAME, "/livez")
+    } else {
+        ("http", "/readyz")
+    };
+
+    Container {
+        name: pod.component.as_str().to_owned(),
+        image: Some(pod.image.to_owned()),
+        image_pull_policy: Some(pod.cluster.pull_policy.as_str().to_owned()),
+        args: Some(pod.args.clone()),
+        env: Some(environment(pod)),
+        ports: Some(container_ports(pod)),
+        resources: Some(pod.resources.clone()),
+        // The last output of a failed process becomes part of the pod's status, and the operator
+        // shows it in a condition. This helps above all with an invalid value in `config`.
+        termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
+        startup_probe: (!is_console).then(|| probe(probe_port, "/startupz", 1, STARTUP_SECONDS)),
+        readiness_probe: Some(probe(probe_port, readiness_path, 2, 2)),
+        // Liveness must not depend on name servers, disk space or lag. Otherwise one common problem
+        // would restart all brokers at once.
+        liveness_probe: Some(probe(probe_port, "/livez", 10, 6)),
+        security_context: Some(container_security()),
+        volume_mounts: non_empty_list(volume_mounts(pod)),
+        ..Container::default()
+    }
+}
+
+/// Returns the environment variables of the main container.
+fn environment(pod: &PodTemplateParams<'_>) -> Vec<EnvVar> {
     let mut env = vec![pod_name()];
-    // Members reach each other without Service and DNS. A refused connection then means that the
-    // process is gone, no cache has the address of a new master's former pod, and a Service may be
-    // lent.
+
+    // The members of a group with elections reach each other by pod IP, without a Service or DNS.
+    // A refused connection then means that the process is gone, no DNS cache can hold a stale
+    // address of a new master, and a broker's Service can be lent to other pods (`plan::lending`).
     if pod
         .group
         .is_some_and(|group| pod.cluster.elects_master(group))
@@ -144,7 +195,9 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
         env.push(from_field(&environment_name("brokerIP2"), "status.podIP"));
     }
     env.extend(listeners::environment(pod.cluster, pod.component));
-    // Not in the configuration file, which would reach the brokers before their sidecars do.
+
+    // This key is not in the configuration file, which would reach the brokers before their pods
+    // have the sidecar.
     if pod.component == ClusterComponent::Broker && pod.cluster.broker.backup.is_some() {
         env.push(EnvVar {
             name: environment_name("backupSidecarPort"),
@@ -152,27 +205,48 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
             ..EnvVar::default()
         });
     }
-    // A user may give the console another user.
-    let given = |name: &String| pod.overrides.env.iter().any(|env| env.name == *name);
-    let of_security = security::environment(pod.cluster, pod.component);
-    env.extend(of_security.into_iter().filter(|env| !given(&env.name)));
-    env.extend(pod.overrides.env.iter().cloned());
-    let mut mounts = match pod.config_map {
-        None => Vec::new(),
-        Some(_) => vec![
-            VolumeMount {
-                name: "config".to_owned(),
-                mount_path: CONFIG_DIR.to_owned(),
-                read_only: Some(true),
-                ..VolumeMount::default()
-            },
-            VolumeMount {
-                name: CLAIM.to_owned(),
-                mount_path: DATA_DIR.to_owned(),
-                ..VolumeMount::default()
-            },
-        ],
-    };
+
+    // The user's variables take precedence, so that the console can run as another broker user.
+    let user_env = &pod.overrides.env;
+    let mut security_env = security::environment(pod.cluster, pod.component);
+    security_env.retain(|variable| !user_env.iter().any(|other| other.name == variable.name));
+    env.extend(security_env);
+    env.extend(user_env.iter().cloned());
+
+    env
+}
+
+/// Returns the ports of the main container, including those of the listeners.
+fn container_ports(pod: &PodTemplateParams<'_>) -> Vec<ContainerPort> {
+    pod.ports
+        .iter()
+        .map(|(name, port)| ContainerPort {
+            name: Some((*name).to_owned()),
+            container_port: *port,
+            protocol: Some("TCP".to_owned()),
+            ..ContainerPort::default()
+        })
+        .chain(listeners::ports(pod.cluster, pod.component))
+        .collect()
+}
+
+/// Returns the volume mounts of the main container.
+fn volume_mounts(pod: &PodTemplateParams<'_>) -> Vec<VolumeMount> {
+    let mut mounts = Vec::new();
+    if pod.config_map.is_some() {
+        mounts.push(VolumeMount {
+            name: "config".to_owned(),
+            mount_path: CONFIG_DIR.to_owned(),
+            read_only: Some(true),
+            ..VolumeMount::default()
+        });
+        mounts.push(VolumeMount {
+            name: CLAIM.to_owned(),
+            mount_path: DATA_DIR.to_owned(),
+            ..VolumeMount::default()
+        });
+    }
+
     mounts.extend(security::volumes(pod.cluster, pod.component).map(|(_, mount)| mount));
     mounts.extend(pod.overrides.volume_mounts.iter().map(|mount| VolumeMount {
         name: mount.name.clone(),
@@ -181,50 +255,7 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
         read_only: Some(mount.read_only),
         ..VolumeMount::default()
     }));
-    Container {
-        name: pod.component.as_str().to_owned(),
-        image: Some(pod.image.to_owned()),
-        image_pull_policy: Some(pod.cluster.pull_policy.as_str().to_owned()),
-        args: Some(pod.args.clone()),
-        env: Some(env),
-        ports: Some(
-            pod.ports
-                .iter()
-                .map(|(name, port)| ContainerPort {
-                    name: Some((*name).to_owned()),
-                    container_port: *port,
-                    protocol: Some("TCP".to_owned()),
-                    ..ContainerPort::default()
-                })
-                .chain(listeners::ports(pod.cluster, pod.component))
-                .collect(),
-        ),
-        resources: Some(pod.resources.clone()),
-        // The last output of a failed process becomes part of the pod's status, and the operator
-        // shows it in a condition. This helps above all with a wrong value in `config`.
-        termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
-        // Liveness must not depend on name servers, disk space or lag. Otherwise one common problem
-        // would restart all brokers at once.
-        startup_probe: (!is_console).then(|| probe("http", "/startupz", 1, STARTUP_SECONDS)),
-        readiness_probe: Some(if is_console {
-            probe(console::PORT_NAME, "/livez", 2, 2)
-        } else {
-            probe("http", "/readyz", 2, 2)
-        }),
-        liveness_probe: Some(probe(
-            if is_console {
-                console::PORT_NAME
-            } else {
-                "http"
-            },
-            "/livez",
-            10,
-            6,
-        )),
-        security_context: Some(container_security()),
-        volume_mounts: Some(mounts).filter(|list| !list.is_empty()),
-        ..Container::default()
-    }
+    mounts
 }
 
 /// The environment variable with the name of the pod.
@@ -288,14 +319,17 @@ fn pod_security(user_id: Option<i64>) -> PodSecurityContext {
     }
 }
 
-/// Keeps pods on different nodes: with `Required` the brokers of a group, or the name servers,
-/// never share a node. All other pods of the same kind share a node only if there are not enough.
+/// Returns the anti-affinity that keeps pods on different nodes.
+///
+/// With `Required`, the brokers of a group never share a node, and neither do the name servers. In
+/// all other cases, pods of the same kind share a node only if there are not enough nodes.
 fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
-    // There is only one.
+    // The console has only one pod.
     if pod.component == ClusterComponent::Console {
         return None;
     }
-    let apart = |group: Option<i32>| PodAffinityTerm {
+
+    let node_term = |group: Option<i32>| PodAffinityTerm {
         label_selector: Some(LabelSelector {
             match_labels: Some(selector(&pod.cluster.name, Some(pod.component), group)),
             ..LabelSelector::default()
@@ -305,19 +339,23 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     };
     let weighted = |weight: i32, group: Option<i32>| WeightedPodAffinityTerm {
         weight,
-        pod_affinity_term: apart(group),
+        pod_affinity_term: node_term(group),
     };
-    let required = pod.overrides.anti_affinity == AntiAffinity::Required;
-    // A required rule need not be a preference as well.
+
+    // Prefer nodes without a pod of the same group, and then without a pod of the same kind. A rule
+    // that is already required is not repeated as a preference.
+    let is_required = pod.overrides.anti_affinity == AntiAffinity::Required;
     let mut preferred = Vec::new();
-    if pod.group.is_some() && !required {
+    if pod.group.is_some() && !is_required {
         preferred.push(weighted(100, pod.group));
     }
-    if pod.group.is_some() || !required {
+    if pod.group.is_some() || !is_required {
         preferred.push(weighted(50, None));
     }
-    // Masters with a fixed role have the ordinal 0. All brokers share one template, so slaves avoid
-    // them, too; but two masters avoid each other twice, since the scheduler counts both sides.
+
+    // Spread the masters with a fixed role, which have the ordinal 0. All brokers share one
+    // template, so slaves avoid these masters too. But two masters repel each other twice as much,
+    // because the scheduler counts the terms of both pods.
     if pod.group.is_some() && pod.cluster.mode != ClusterMode::DLedger {
         let mut masters = weighted(50, None);
         let selector = masters
@@ -331,36 +369,40 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
         by_zone.pod_affinity_term.topology_key = LABEL_ZONE.to_owned();
         preferred.extend([masters, by_zone]);
     }
+
     Some(Affinity {
         pod_anti_affinity: Some(PodAntiAffinity {
-            preferred_during_scheduling_ignored_during_execution: Some(preferred)
-                .filter(|terms| !terms.is_empty()),
-            required_during_scheduling_ignored_during_execution: required
-                .then(|| vec![apart(pod.group)]),
+            preferred_during_scheduling_ignored_during_execution: non_empty_list(preferred),
+            required_during_scheduling_ignored_during_execution: is_required
+                .then(|| vec![node_term(pod.group)]),
         }),
         ..Affinity::default()
     })
 }
 
+/// Returns the constraint that spreads a broker group, or the name servers, across zones.
 fn default_spread(pod: &PodTemplateParams<'_>) -> Option<Vec<TopologySpreadConstraint>> {
-    let required = pod.overrides.zone_spread == ZoneSpread::Required;
-    let one = TopologySpreadConstraint {
+    if pod.component == ClusterComponent::Console {
+        return None;
+    }
+
+    let is_required = pod.overrides.zone_spread == ZoneSpread::Required;
+    let when_unsatisfiable = if is_required {
+        "DoNotSchedule"
+    } else {
+        "ScheduleAnyway"
+    };
+    Some(vec![TopologySpreadConstraint {
         max_skew: 1,
         topology_key: LABEL_ZONE.to_owned(),
-        when_unsatisfiable: if required {
-            "DoNotSchedule"
-        } else {
-            "ScheduleAnyway"
-        }
-        .to_owned(),
-        min_domains: required.then_some(MIN_REQUIRED_ZONES),
+        when_unsatisfiable: when_unsatisfiable.to_owned(),
+        min_domains: is_required.then_some(MIN_REQUIRED_ZONES),
         label_selector: Some(LabelSelector {
             match_labels: Some(selector(&pod.cluster.name, Some(pod.component), pod.group)),
             ..LabelSelector::default()
         }),
         ..TopologySpreadConstraint::default()
-    };
-    (pod.component != ClusterComponent::Console).then(|| vec![one])
+    }])
 }
 
 fn volumes(pod: &PodTemplateParams<'_>) -> Vec<Volume> {
@@ -373,10 +415,12 @@ fn volumes(pod: &PodTemplateParams<'_>) -> Vec<Volume> {
         ..Volume::default()
     });
     let mut volumes: Vec<Volume> = config.into_iter().collect();
+
     if pod.component == ClusterComponent::Broker {
         volumes.extend(backup::volumes(pod.cluster));
     }
     volumes.extend(security::volumes(pod.cluster, pod.component).map(|(volume, _)| volume));
+
     volumes.extend(pod.overrides.volumes.iter().map(|volume| Volume {
         name: volume.name.clone(),
         config_map: volume.config_map.clone(),

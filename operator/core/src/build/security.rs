@@ -22,28 +22,27 @@ const PERMISSIVE: &str = "-Dtls.server.mode=permissive";
 const VERIFY_CLIENTS: &str = "-Dtls.server.authClient=true";
 const VERIFY_PEERS: &str = "-Dtls.server.authPeers=true";
 
-/// With these variables, a broker refuses requests without a user or without the permission.
+/// With these variables, a broker rejects requests that are not authenticated or not authorized.
 const ENFORCE_AUTH_ENV: [&str; 2] = [
     "ROCKETMQ_AUTHENTICATION_ENABLED",
     "ROCKETMQ_AUTHORIZATION_ENABLED",
 ];
 
-/// The variables with the user as which a broker signs, and with another one that it knows.
+/// The variable with the credentials with which a server signs its requests.
 const ENV_SIGNING_CREDENTIALS: &str = "ROCKETMQ_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
+/// The variable with a second set of credentials that a server accepts during a password renewal.
 const ENV_ACCEPTED_CREDENTIALS: &str = "ROCKETMQ_OTHER_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
 
-/// The certificates that a pod gets. A read-only console needs none while servers also accept
-/// connections without TLS.
+/// Returns the TLS settings for a pod, or `None` if it needs no certificates. A read-only console
+/// needs none while the servers also accept plaintext connections.
 fn tls(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Option<&ValidatedTlsSpec> {
-    let tls = cluster.security.tls.as_ref();
-    tls.filter(|tls| {
-        component != ClusterComponent::Console
-            || tls.enforces()
-            || tls.checks && console_allows_changes(cluster)
-    })
+    let tls = cluster.security.tls.as_ref()?;
+    let console_needs_tls = tls.enforces() || (tls.checks && console_allows_changes(cluster));
+    (component != ClusterComponent::Console || console_needs_tls).then_some(tls)
 }
 
-/// Name servers that check their peers accept changes only from clients with a certificate.
+/// Returns whether the console may change the cluster. It then needs a certificate, because name
+/// servers that verify their peers accept changes only from clients that have one.
 fn console_allows_changes(cluster: &ValidatedClusterSpec) -> bool {
     cluster
         .console
@@ -51,25 +50,27 @@ fn console_allows_changes(cluster: &ValidatedClusterSpec) -> bool {
         .is_some_and(|console| console.allow_changes)
 }
 
-/// The options of a server.
+/// Returns the command-line options that configure TLS in a server.
 pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     let Some(tls) = &cluster.security.tls else {
         return Vec::new();
     };
+
     let file = |key: &str, name: &str| format!("-Dtls.{key}={TLS_DIR}/{name}");
+    let mode = if tls.enforces() {
+        ENFORCING
+    } else {
+        PERMISSIVE
+    };
     let mut arguments = vec![
-        if tls.enforces() {
-            ENFORCING
-        } else {
-            PERMISSIVE
-        }
-        .to_owned(),
+        mode.to_owned(),
         file("server.certPath", CERTIFICATE),
         file("server.keyPath", PRIVATE_KEY),
         "-Dtls.enable=true".to_owned(),
         file("client.certPath", CERTIFICATE),
         file("client.keyPath", PRIVATE_KEY),
     ];
+
     if tls.checks {
         arguments.extend([
             file("server.trustCertPath", CA_CERTIFICATE),
@@ -86,91 +87,106 @@ pub(super) fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     if tls.enforces() && cluster.security.requires_client_certificates {
         arguments.push(VERIFY_CLIENTS.to_owned());
     }
+
     arguments
 }
 
-/// Whether the name servers host a controller that asks for an account.
+/// Returns whether the name servers host a controller that requires signed requests.
 pub(super) fn controller_signs(cluster: &ValidatedClusterSpec) -> bool {
     cluster.security.authentication.is_some()
         && cluster.failover.controllers.is_some()
         && !cluster.failover.has_unsigned_brokers
 }
 
-/// The variables with users, and for the console also with the place of the certificates.
+/// Returns the environment variables for authentication. For the console, they also include the
+/// paths of the certificates.
 pub(super) fn environment(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> Vec<EnvVar> {
-    let own_user = match component {
-        ClusterComponent::NameServer => CONTROLLER_USER,
-        ClusterComponent::Broker | ClusterComponent::Console => BROKERS_USER,
-    };
-    // The names follow from those of the keys, as in `config::properties::environment_name`.
-    let pairs: &[(&str, &str)] = match (cluster.security.authentication, component) {
-        (_, ClusterComponent::NameServer) if controller_signs(cluster) => {
-            &[(ENV_SIGNING_CREDENTIALS, CONTROLLER_USER)]
-        }
-        (None, _) | (_, ClusterComponent::NameServer) => &[],
-        // People bring their own users.
-        (_, ClusterComponent::Console)
-            if cluster
-                .console
-                .as_ref()
-                .is_some_and(|console| console.sign_in && console.proxy.is_none()) =>
-        {
-            &[]
-        }
-        (Some(_), ClusterComponent::Broker) => &[
-            ("ROCKETMQ_INIT_AUTHENTICATION_USER", INITIAL_USER),
-            (ENV_SIGNING_CREDENTIALS, BROKERS_USER),
-        ],
-        (Some(_), ClusterComponent::Console) => &[
-            ("ROCKETMQ_ACCESS_KEY", USERNAME),
-            ("ROCKETMQ_SECRET_KEY", PASSWORD),
-        ],
-    };
-    let signs = cluster.security.signs;
-    let mut variables: Vec<EnvVar> = pairs
-        .iter()
-        .map(|(name, key)| from_secret(cluster, signs.with, name, key))
-        .collect();
-    if let (Some(other), ClusterComponent::Broker | ClusterComponent::NameServer, false) =
-        (signs.knows, component, pairs.is_empty())
-    {
-        variables.push(from_secret(
-            cluster,
-            other,
-            ENV_ACCEPTED_CREDENTIALS,
-            own_user,
-        ));
-    }
+    let mut variables = credential_variables(cluster, component);
+
     if component == ClusterComponent::Broker
         && cluster.security.authentication == Some(SecurityEnforcementMode::Enforcing)
     {
-        variables.extend(ENFORCE_AUTH_ENV.map(|name| EnvVar {
-            name: name.to_owned(),
-            value: Some("true".to_owned()),
-            value_from: None,
-        }));
+        variables.extend(ENFORCE_AUTH_ENV.map(|name| plain_variable(name, "true")));
     }
+
     if component == ClusterComponent::Console
         && let Some(tls) = tls(cluster, component)
     {
-        variables.push(EnvVar {
-            name: "ROCKETCTL_TLS_DIR".to_owned(),
-            value: Some(TLS_DIR.to_owned()),
-            value_from: None,
-        });
-        variables.extend(tls.extra_ca.as_ref().map(|_| EnvVar {
-            name: "ROCKETCTL_TLS_EXTRA_CA".to_owned(),
-            value: Some(format!("{EXTRA_CA_DIRECTORY}/{CA_CERTIFICATE}")),
-            value_from: None,
-        }));
+        variables.push(plain_variable("ROCKETCTL_TLS_DIR", TLS_DIR));
+        if tls.extra_ca.is_some() {
+            let path = format!("{EXTRA_CA_DIRECTORY}/{CA_CERTIFICATE}");
+            variables.push(plain_variable("ROCKETCTL_TLS_EXTRA_CA", &path));
+        }
     }
+
     variables
 }
 
-/// The secret with which the operator signs its requests to the sidecars for backups.
+/// Returns the environment variables that pass credentials from the internal Secrets to a pod.
+fn credential_variables(
+    cluster: &ValidatedClusterSpec,
+    component: ClusterComponent,
+) -> Vec<EnvVar> {
+    let has_users = cluster.security.authentication.is_some();
+    // People who sign in at the console itself provide their own credentials.
+    let console_has_sign_in = cluster
+        .console
+        .as_ref()
+        .is_some_and(|console| console.sign_in && console.proxy.is_none());
+
+    // Each pair is a variable and a key of the Secret. The servers' variable names are derived from
+    // their configuration keys, as in `config::properties::environment_name`.
+    let pairs: &[(&str, &str)] = match component {
+        ClusterComponent::NameServer if controller_signs(cluster) => {
+            &[(ENV_SIGNING_CREDENTIALS, CONTROLLER_USER)]
+        }
+        ClusterComponent::Broker if has_users => &[
+            ("ROCKETMQ_INIT_AUTHENTICATION_USER", INITIAL_USER),
+            (ENV_SIGNING_CREDENTIALS, BROKERS_USER),
+        ],
+        ClusterComponent::Console if has_users && !console_has_sign_in => &[
+            ("ROCKETMQ_ACCESS_KEY", USERNAME),
+            ("ROCKETMQ_SECRET_KEY", PASSWORD),
+        ],
+        _ => return Vec::new(),
+    };
+    let rotation = cluster.security.signs;
+    let mut variables: Vec<EnvVar> = pairs
+        .iter()
+        .map(|(name, key)| from_secret(cluster, rotation.with, name, key))
+        .collect();
+
+    // During a password renewal, servers also accept the password of the other generation.
+    let accepted_key = match component {
+        ClusterComponent::NameServer => Some(CONTROLLER_USER),
+        ClusterComponent::Broker => Some(BROKERS_USER),
+        ClusterComponent::Console => None,
+    };
+    if let Some((generation, key)) = rotation.knows.zip(accepted_key) {
+        variables.push(from_secret(
+            cluster,
+            generation,
+            ENV_ACCEPTED_CREDENTIALS,
+            key,
+        ));
+    }
+
+    variables
+}
+
+fn plain_variable(name: &str, value: &str) -> EnvVar {
+    EnvVar {
+        name: name.to_owned(),
+        value: Some(value.to_owned()),
+        value_from: None,
+    }
+}
+
+/// Returns the variable with the secret key with which the operator signs its requests to the
+/// backup sidecars.
 pub(super) fn operator_secret_env(cluster: &ValidatedClusterSpec) -> Option<EnvVar> {
     let has_users = cluster.security.authentication.is_some();
     has_users.then(|| {
@@ -183,14 +199,20 @@ pub(super) fn operator_secret_env(cluster: &ValidatedClusterSpec) -> Option<EnvV
     })
 }
 
-/// `number` is that of the password, see [`crate::security`].
-fn from_secret(cluster: &ValidatedClusterSpec, number: i32, variable: &str, key: &str) -> EnvVar {
+/// Returns a variable that reads `key` from the internal Secret of a password generation. See
+/// [`crate::security`].
+fn from_secret(
+    cluster: &ValidatedClusterSpec,
+    generation: i32,
+    variable: &str,
+    key: &str,
+) -> EnvVar {
     EnvVar {
         name: variable.to_owned(),
         value: None,
         value_from: Some(EnvVarSource {
             secret_key_ref: Some(SecretKeySelector {
-                name: names::internal_secret(&cluster.name, number),
+                name: names::internal_secret(&cluster.name, generation),
                 key: key.to_owned(),
                 optional: None,
             }),
@@ -199,22 +221,22 @@ fn from_secret(cluster: &ValidatedClusterSpec, number: i32, variable: &str, key:
     }
 }
 
-/// The volumes with certificates, each with its mount.
+/// Returns the volumes that contain certificates, each with its mount.
 pub(super) fn volumes(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
 ) -> impl Iterator<Item = (Volume, VolumeMount)> {
-    // The console has no business with the servers' key, unless it has to show a certificate
-    // itself.
+    // The console gets the servers' private key only if it has to present a certificate itself.
     let only_ca = component == ClusterComponent::Console
         && !cluster.security.requires_client_certificates
         && !console_allows_changes(cluster);
+
     let tls = tls(cluster, component);
-    let own = tls.map(|tls| secret_volume(TLS_VOLUME, TLS_DIR, &tls.secret, only_ca));
-    let extra = tls
+    let certificates = tls.map(|tls| secret_volume(TLS_VOLUME, TLS_DIR, &tls.secret, only_ca));
+    let extra_ca = tls
         .and_then(|tls| tls.extra_ca.as_ref())
         .map(|secret| secret_volume(EXTRA_CA_VOLUME, EXTRA_CA_DIRECTORY, secret, true));
-    own.into_iter().chain(extra)
+    certificates.into_iter().chain(extra_ca)
 }
 
 fn secret_volume(name: &str, path: &str, secret: &str, only_ca: bool) -> (Volume, VolumeMount) {
@@ -234,16 +256,18 @@ fn secret_volume(name: &str, path: &str, secret: &str, only_ca: bool) -> (Volume
         }),
         ..Volume::default()
     };
+
     let mount = VolumeMount {
         name: name.to_owned(),
         mount_path: path.to_owned(),
         read_only: Some(true),
         ..VolumeMount::default()
     };
+
     (volume, mount)
 }
 
-/// Whether the broker in this pod refuses requests without a user.
+/// Returns whether the broker in this pod rejects unauthenticated requests.
 pub fn enforces_auth(pod: &PodSpec) -> bool {
     pod.containers
         .iter()
@@ -251,27 +275,27 @@ pub fn enforces_auth(pod: &PodSpec) -> bool {
         .any(|variable| ENFORCE_AUTH_ENV.contains(&variable.name.as_str()))
 }
 
-/// Whether the server in this pod refuses TLS clients without a certificate.
+/// Returns whether the server in this pod rejects TLS clients without a certificate.
 pub fn requires_client_certificates(pod: &PodSpec) -> bool {
     let mut arguments = pod.containers.iter().flat_map(|c| c.args.iter().flatten());
     arguments.any(|argument| argument == VERIFY_CLIENTS)
 }
 
-/// As whom the broker in this pod signs its requests.
+/// Returns the password generations that the server in this pod signs with and accepts.
 pub fn password_rotation_of(pod: &PodSpec) -> Option<PasswordRotation> {
-    let number = |name: &str| {
+    let generation_in = |name: &str| {
         let mut variables = pod.containers.iter().flat_map(|c| c.env.iter().flatten());
         let variable = variables.find(|variable| variable.name == name)?;
         let secret = variable.value_from.as_ref()?.secret_key_ref.as_ref()?;
         names::internal_secret_number(&secret.name)
     };
     Some(PasswordRotation {
-        with: number(ENV_SIGNING_CREDENTIALS)?,
-        knows: number(ENV_ACCEPTED_CREDENTIALS),
+        with: generation_in(ENV_SIGNING_CREDENTIALS)?,
+        knows: generation_in(ENV_ACCEPTED_CREDENTIALS),
     })
 }
 
-/// The certificates with which a server's pod was made.
+/// Returns the TLS settings with which a server's pod was created.
 pub fn tls_of(pod: &PodSpec) -> Option<ValidatedTlsSpec> {
     let secret_of = |name: &str| {
         let volume = pod
@@ -281,17 +305,18 @@ pub fn tls_of(pod: &PodSpec) -> Option<ValidatedTlsSpec> {
             .find(|volume| volume.name == name)?;
         volume.secret.as_ref()?.secret_name.clone()
     };
-    let has = |option: &str| {
+    let has_option = |option: &str| {
         pod.containers
             .iter()
             .flat_map(|c| c.args.iter().flatten())
             .any(|argument| argument == option)
     };
+
     Some(ValidatedTlsSpec {
         secret: secret_of(TLS_VOLUME)?,
         extra_ca: secret_of(EXTRA_CA_VOLUME),
-        checks: has(VERIFY_PEERS),
-        mode: if has(ENFORCING) {
+        checks: has_option(VERIFY_PEERS),
+        mode: if has_option(ENFORCING) {
             SecurityEnforcementMode::Enforcing
         } else {
             SecurityEnforcementMode::Permissive

@@ -20,27 +20,28 @@ use super::{
 use crate::api::{StorageSpec, VolumeRetentionPolicy};
 use crate::validate::{ValidatedClusterSpec, memory};
 
-/// Seconds that a name server has for its stop; it only closes connections.
+/// The termination grace period of a name server. It only has to close its connections.
 const NAME_SERVER_GRACE_SECONDS: i64 = 30;
 /// Seconds that a broker has to unregister and flush, after `shutdownGracePeriodMs` and
 /// `shutdownDrainMs`.
 const BROKER_GRACE_EXTRA_SECONDS: i64 = 10;
 const NAME_SERVER_MEMORY_LIMIT_MIB: u64 = 512;
 
-/// The grace period of a broker's pod.
+/// Returns the termination grace period of a broker's pod, in seconds.
 fn broker_grace_seconds(cluster: &ValidatedClusterSpec) -> i64 {
     let spec = &cluster.broker;
-    let configured = spec.config.get("shutdownGracePeriodMs");
-    let for_slaves = configured.and_then(|ms| ms.trim().parse().ok());
-    let default = || {
+    let configured_ms: Option<u32> = spec
+        .config
+        .get("shutdownGracePeriodMs")
+        .and_then(|ms| ms.trim().parse().ok());
+    let grace_period_ms = configured_ms.unwrap_or_else(|| {
         ::config::broker::BrokerConfig::default()
             .shutdown_grace_period_ms
             .unsigned_abs()
-    };
+    });
+
     let seconds = |ms: u32| i64::from(ms.div_ceil(1_000));
-    seconds(for_slaves.unwrap_or_else(default))
-        + seconds(spec.shutdown_drain_ms)
-        + BROKER_GRACE_EXTRA_SECONDS
+    seconds(grace_period_ms) + seconds(spec.shutdown_drain_ms) + BROKER_GRACE_EXTRA_SECONDS
 }
 
 pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
@@ -50,6 +51,7 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
         ("http", NAME_SERVER_HTTP_PORT),
     ];
     ports.extend(controller_port(cluster));
+
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::NameServer,
@@ -67,6 +69,7 @@ pub(super) fn name_server(cluster: &ValidatedClusterSpec) -> StatefulSet {
         ),
         overrides: &spec.pod,
     });
+
     stateful_set(
         cluster,
         ClusterComponent::NameServer,
@@ -93,6 +96,7 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         ("http", BROKER_HTTP_PORT),
         ("grpc", BROKER_GRPC_PORT),
     ];
+
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::Broker,
@@ -110,6 +114,7 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
         ),
         overrides: &pool.pod_settings.placement.applied_to(&spec.pod),
     });
+
     stateful_set(
         cluster,
         ClusterComponent::Broker,
@@ -121,7 +126,7 @@ pub(super) fn broker(cluster: &ValidatedClusterSpec, group: i32) -> StatefulSet 
     )
 }
 
-/// Each pod has its own file.
+/// Returns the command-line arguments of a server. Each pod reads its own configuration file.
 fn arguments(cluster: &ValidatedClusterSpec) -> Vec<String> {
     let file = format!("{CONFIG_DIR}/$(POD_NAME).conf");
     let mut arguments = vec!["-c".to_owned(), file];
@@ -142,7 +147,8 @@ fn stateful_set(
         None => names::name_server(&cluster.name),
         Some(group) => names::broker_group(&cluster.name, group),
     };
-    let selects = selector(&cluster.name, Some(component), group);
+    let selector_labels = selector(&cluster.name, Some(component), group);
+
     StatefulSet {
         metadata: meta(cluster, name, Some(component), group),
         spec: Some(StatefulSetSpec {
@@ -156,23 +162,24 @@ fn stateful_set(
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
                     when_deleted: Some(retention(storage.when_deleted)),
-                    // `plan::retention` applies `storage.whenScaled`.
+                    // Kubernetes must keep the claims, because `plan::retention` applies
+                    // `storage.whenScaled` itself.
                     when_scaled: Some(retention(VolumeRetentionPolicy::Retain)),
                 },
             ),
             selector: LabelSelector {
-                match_labels: Some(selects.clone()),
+                match_labels: Some(selector_labels.clone()),
                 ..LabelSelector::default()
             },
             template,
-            volume_claim_templates: Some(vec![claim(selects, storage)]),
+            volume_claim_templates: Some(vec![claim(selector_labels, storage)]),
             ..StatefulSetSpec::default()
         }),
         ..StatefulSet::default()
     }
 }
 
-/// The value for a StatefulSet.
+/// Returns the policy as it is written in a StatefulSet spec.
 pub(crate) fn retention(retention: VolumeRetentionPolicy) -> String {
     match retention {
         VolumeRetentionPolicy::Retain => "Retain",

@@ -138,7 +138,7 @@ fn the_files_of_a_master_and_its_slave() {
          traceOn=false\n";
     assert_eq!(objects.config_of("demo-broker-1-1").unwrap(), slave);
 
-    // Of the keys that need a restart, only the master's differ.
+    // Among the keys that need a restart, only those of the master differ.
     let with_size = |file: &str| file.replace("traceOn", "totalReplicas=2\ntraceOn");
     assert_eq!(
         sync.config_of("demo-broker-1-0").unwrap(),
@@ -874,7 +874,7 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     let args = &container(&proxy)["args"];
     assert_eq!(args[3], "--user-header=X-User");
     assert_eq!(args[4], "--proxy=10.0.0.0/8");
-    // Brokers and name servers do not notice.
+    // Adding the console does not change the brokers and name servers.
     assert_eq!(
         plain.stateful_sets,
         built(json!({"mode": "multi-master"})).stateful_sets
@@ -885,7 +885,8 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     assert_eq!(policy["ingress"][3]["ports"][0]["port"], 8090);
 }
 
-/// From each port of a Service, through the pod and the NetworkPolicy, to the key of the process.
+/// Follows each Service port through the pod and the NetworkPolicy to the config key of the
+/// process.
 #[test]
 fn the_services_of_a_listener_lead_to_its_own_ports() {
     let listeners = json!([
@@ -972,7 +973,7 @@ fn a_console_has_a_client_certificate_if_it_may_change_the_cluster() {
     }
 }
 
-/// All pods of a cluster, with those that check its images.
+/// All pods of a cluster, including the pods that check its images.
 fn pod_specs(spec: Value) -> Vec<PodSpec> {
     let cluster = cluster(spec);
     let objects = build(&cluster);
@@ -991,7 +992,7 @@ fn pod_specs(spec: Value) -> Vec<PodSpec> {
     servers.chain(console).chain(checks).flatten().collect()
 }
 
-/// The containers of a cluster that has all kinds of them.
+/// The containers of a cluster that uses every kind of container.
 fn all_containers(image: Value) -> Vec<Container> {
     let broker = json!({"backup": {"to": "s3://b", "restoreWhenEmpty": true}});
     let pods =

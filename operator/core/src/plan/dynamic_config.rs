@@ -1,6 +1,6 @@
-//! Keys that can be changed in running brokers: decides which broker gets which values.
+//! Decides which config values to set in which running brokers, for keys that need no restart.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::failover::changes_mode;
 use super::gate::{GatedStep, SafetyGate};
@@ -11,79 +11,88 @@ use crate::build::{
 use crate::keys;
 use crate::validate::ValidatedClusterSpec;
 
-/// The values to set, for the brokers that answer. A key that was removed from the spec is set to
-/// its default once. Keys that were never in the spec belong to the user and are not touched.
+/// Returns the values to set in the brokers that respond.
 ///
-/// The group's record lists the keys that were set, until they are set back. So this also works
-/// after a restart of the operator.
+/// A key that was removed from the spec is reset to its default once. Keys that were never in the
+/// spec belong to the user and are not touched.
+///
+/// The group's record lists each key that was set, until the key has been reset. So the reset also
+/// happens after a restart of the operator.
 pub(super) fn configure(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
     observed: &ObservedCluster,
 ) -> Vec<BrokerConfigUpdate> {
     let mut updates = Vec::new();
-    let mut still_given: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for place in desired_pods(cluster) {
-        if place.component != ClusterComponent::Broker {
+    for desired in desired_pods(cluster) {
+        if desired.component != ClusterComponent::Broker {
             continue;
         }
-        let wanted = broker_dynamic(cluster, &place.pod);
-        let record = observed.records.get(&place.stateful_set);
-        let given = record.into_iter().flat_map(|record| &record.dynamic_keys);
-        let dropped = given.filter(|key| !wanted.contains_key(*key));
-        let reported = observed
-            .pod(&place.pod)
-            .filter(|pod| !pod.terminating && !changes_mode(cluster, &place, pod))
+
+        let desired_values = broker_dynamic(cluster, &desired.pod);
+        let removed_keys = observed
+            .records
+            .get(&desired.stateful_set)
+            .into_iter()
+            .flat_map(|record| &record.dynamic_keys)
+            .filter(|key| !desired_values.contains_key(*key));
+        let server = observed
+            .pod(&desired.pod)
+            .filter(|pod| !pod.terminating && !changes_mode(cluster, &desired, pod))
             .and_then(|pod| pod.server.as_ref());
-        let Some(report) = reported else {
-            // It may still have the value that it was given.
-            still_given
-                .entry(place.stateful_set.clone())
-                .or_default()
-                .extend(dropped.cloned());
+        let Some(server) = server else {
+            // The broker may still have the old values, so they have to be reset later.
+            keep_recorded(objects, &desired.stateful_set, removed_keys);
             continue;
+        };
+
+        let differs = |key: &str, value: &str| {
+            let running_value = server.values.get(key);
+            running_value.is_some_and(|running| !keys::values_equal(key, value, running))
         };
         let mut changes = BTreeMap::new();
-        let mut compare = |key: &str, value: &str| -> bool {
-            let differs = report
-                .values
-                .get(key)
-                .is_some_and(|running| !keys::values_equal(key, value, running));
-            if differs {
-                changes.insert(key.to_owned(), value.to_owned());
-            }
-            differs
-        };
-        for key in dropped {
-            if let Some(known) = keys::broker_key(key)
-                && compare(key, &known.default_value())
-            {
-                still_given
-                    .entry(place.stateful_set.clone())
-                    .or_default()
-                    .insert(key.clone());
+        for key in removed_keys {
+            let Some(definition) = keys::broker_key(key) else {
+                continue;
+            };
+            let default = definition.default_value();
+            if differs(key, &default) {
+                changes.insert(key.clone(), default);
+                keep_recorded(objects, &desired.stateful_set, [key]);
             }
         }
-        for (key, value) in &wanted {
-            compare(key, value);
+        for (key, value) in &desired_values {
+            if differs(key, value) {
+                changes.insert(key.clone(), value.clone());
+            }
         }
+
         if !changes.is_empty() {
             updates.push(BrokerConfigUpdate {
-                pod: place.pod,
+                pod: desired.pod,
                 changes,
             });
-        }
-    }
-    for (name, keys) in still_given {
-        if let Some(record) = objects.records.get_mut(&name) {
-            record.dynamic_keys.extend(keys);
         }
     }
     updates
 }
 
-/// Takes the changes that end a broker's sends out of `updates` while they have to wait, and says
-/// what the first one waits for.
+/// Keeps keys that the spec no longer has in the record of a StatefulSet, because a broker may
+/// still have their old values.
+fn keep_recorded<'a>(
+    objects: &mut DesiredKubeObjects,
+    stateful_set: &str,
+    removed_keys: impl IntoIterator<Item = &'a String>,
+) {
+    if let Some(record) = objects.records.get_mut(stateful_set) {
+        record
+            .dynamic_keys
+            .extend(removed_keys.into_iter().cloned());
+    }
+}
+
+/// Removes from `updates` each change that would stop a broker from accepting messages, if the gate
+/// does not allow that yet. Returns what the first such change waits for.
 pub(super) fn hold_fences(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

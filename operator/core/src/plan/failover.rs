@@ -1,15 +1,19 @@
 //! Turns failover on and off in a running cluster, and decides when a master hands over.
 //!
-//! The records of the StatefulSets say how far this has come. Each step begins only when all pods
-//! are healthy and have their current settings, so only one group is interrupted at a time.
+//! The records of the StatefulSets track the progress. Each step begins only when all pods are
+//! healthy and have their current settings, so only one group is interrupted at a time.
 //!
-//! On: the name servers get the controller. Then all brokers of a group restart together. Their
-//! first election waits for all of them, and takes the longest log.
+//! To turn failover on, the name servers first get the controller. Then all brokers of a group
+//! restart together. Their first election waits for all of them, and picks the broker with the
+//! longest log.
 //!
-//! Off: the first broker of a group becomes its master, and the others restart as its slaves. Only
-//! if it is still the master when none of them can be elected any more, it gets its fixed role,
-//! too. Otherwise the group goes back. Invariant: a fixed master never runs beside an elected one,
-//! and it has every message of the last one. The name servers come last.
+//! To turn failover off, the first broker of a group becomes its master, and the others restart as
+//! its slaves. The first broker gets its fixed role only if it is still the master when none of the
+//! others can be elected any more. Otherwise the group returns to failover. The name servers drop
+//! the controller last.
+//!
+//! Invariant: a fixed master never runs at the same time as an elected master, and it has every
+//! message of the last elected master.
 
 use protocol::controller::ReplicaFailoverStatus;
 
@@ -26,7 +30,8 @@ use crate::build::{CONTROLLER_PEERS, ClusterComponent, ENABLE_CONTROLLER_MODE};
 use crate::names;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// A value in the file of a pod. Files are applied before the record of their StatefulSet.
+/// Returns the value of `key` in the config file of a pod. Config files are applied before the
+/// record of their StatefulSet, so they may be newer than the record.
 pub(super) fn file_value<'a>(
     observed: &'a ObservedCluster,
     set: &str,
@@ -38,6 +43,7 @@ pub(super) fn file_value<'a>(
     lines.find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
 }
 
+/// Whether a StatefulSet, its config files or its retained claims exist.
 fn exists(observed: &ObservedCluster, set: &str) -> bool {
     observed.stateful_set(set).is_some()
         || observed.config_files.contains_key(set)
@@ -47,30 +53,34 @@ fn exists(observed: &ObservedCluster, set: &str) -> bool {
 /// The number of name servers that are configured to host the controller.
 pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option<i32> {
     let set = names::name_server(cluster);
-    let in_file = || {
+    let count_in_file = || {
         let peers = file_value(observed, &set, 0, CONTROLLER_PEERS)?;
         peers.split(';').count().try_into().ok()
     };
-    let recorded = match observed.records.get(&set) {
+    let recorded_count = match observed.records.get(&set) {
         Some(record) => record.controllers,
         None => observed
             .claims
             .values()
             .find_map(|claim| claim.kept_record()?.controllers),
     };
-    recorded
-        .or_else(in_file)
+
+    recorded_count
+        .or_else(count_in_file)
         .filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
 }
 
+/// Returns the failover stage of a broker group from its record, or else from its retained claims.
+/// If these say that failover is off, the config files decide, because they may be newer.
 pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
     let is_on = |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
-    let recorded = observed
+    let stage_in_record = observed
         .records
         .get(set)
         .map(|r| r.failover_stage)
         .or_else(|| Some(observed.claim_record(set)?.failover_stage));
-    match recorded.filter(|stage| *stage != FailoverStage::Off) {
+
+    match stage_in_record.filter(|stage| *stage != FailoverStage::Off) {
         Some(stage) => stage,
         None if is_on(1) => FailoverStage::On(DataDurability::Required),
         None if is_on(0) => FailoverStage::Leaving,
@@ -78,49 +88,60 @@ pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverS
     }
 }
 
-/// Stores in `cluster` how far failover has come. Refuses another number of name servers.
+/// Stores the recorded progress of failover in `cluster`. Refuses a change of the number of name
+/// servers while they host the controller.
 pub(super) fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<RejectedSpecChange> {
-    let recorded = recorded_controllers(&cluster.name, observed);
-    let is_new = !exists(observed, &names::name_server(&cluster.name));
+    let controllers = recorded_controllers(&cluster.name, observed);
+    let is_new_cluster = !exists(observed, &names::name_server(&cluster.name));
     let failover = &mut cluster.failover;
+
     for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
         let stage = match recorded_stage(observed, &set) {
-            // The durability is changed in running brokers.
+            // A new durability needs no stages, because it is set in running brokers.
             FailoverStage::On(_) | FailoverStage::Leaving if failover.is_wanted() => {
                 failover.wanted
             }
-            _ if !exists(observed, &set) && (is_new || recorded.is_some()) => failover.wanted,
+            // A new group starts in its final stage if the name servers are new too, or
+            // already host the controller.
+            _ if !exists(observed, &set) && (is_new_cluster || controllers.is_some()) => {
+                failover.wanted
+            }
             stage => stage,
         };
         failover.set_stage(group, stage);
     }
-    let mut pods = observed.staying_pods();
+
+    let is_unsigned_broker =
+        |pod: &ObservedPod| names::group_of(&pod.name).is_some() && pod.signs.is_none();
     failover.has_unsigned_brokers = cluster.security.authentication.is_some()
-        && pods.any(|pod| names::group_of(&pod.name).is_some() && pod.signs.is_none());
-    let recorded = recorded?;
-    let asked = cluster.name_server.replicas;
-    failover.controllers = Some(recorded);
-    cluster.name_server.replicas = recorded;
-    (failover.is_wanted() && asked != recorded).then(|| RejectedSpecChange {
+        && observed.staying_pods().any(is_unsigned_broker);
+
+    // The number of name servers is fixed for as long as they host the controller.
+    let recorded_count = controllers?;
+    let requested_count = cluster.name_server.replicas;
+    failover.controllers = Some(recorded_count);
+    cluster.name_server.replicas = recorded_count;
+    (failover.is_wanted() && requested_count != recorded_count).then(|| RejectedSpecChange {
         reason: RefusalReason::NameServerChangeRefused,
         message: format!(
-            "{recorded} name servers elect the masters, and {asked} are asked for: remove spec.broker.failover, wait until that is done, and add it again"
+            "{recorded_count} name servers elect the masters, but the spec asks for {requested_count}: remove spec.broker.failover, wait until that is done, and add it again"
         ),
     })
 }
 
-/// The next step towards the spec, apart from what is stored in the cluster.
+/// The next step in turning failover on or off. The new stages are not part of it: [`advance`]
+/// stores them in the cluster.
 #[derive(Default)]
 pub(super) struct FailoverRolloutPlan {
     pub(super) step: Option<PlannedMembershipStep>,
     pub(super) waiting: Option<String>,
 }
 
-/// Takes the next step towards what the spec asks for, and stores that in `cluster`.
+/// Takes the next step in turning failover on or off, and stores the new stage in `cluster`.
 pub(super) fn advance(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -128,66 +149,98 @@ pub(super) fn advance(
     if cluster.failover.is_settled() {
         return FailoverRolloutPlan::default();
     }
-    let staged = cluster.failover.staged.clone();
-    let is_leaving = |(_, stage): &(&i32, &FailoverStage)| **stage == FailoverStage::Leaving;
-    let next = staged.iter().find(is_leaving).or(staged.first_key_value());
+
+    // A group that is halfway through turning failover off finishes before another one begins.
+    let staged = &cluster.failover.staged;
+    let next_group = staged
+        .iter()
+        .find(|(_, stage)| **stage == FailoverStage::Leaving)
+        .or(staged.first_key_value())
+        .map(|(number, stage)| (*number, *stage));
+
     let mut step = None;
-    let (what, outcome) = match next {
-        None => (
-            "off in the name servers".to_owned(),
-            check_unused(cluster, observed).map(|()| cluster.failover.controllers = None),
-        ),
-        Some((&group, &stage)) => {
-            let seen = ObservedBrokerGroup::observe(cluster, observed, group);
-            let (direction, next) = match stage {
-                FailoverStage::Off => ("on", turn_on(cluster, observed, &seen)),
-                FailoverStage::On(_) => ("off", turn_off(cluster, observed, &seen, &mut step)),
-                FailoverStage::Leaving => ("off", finish_leaving(observed, &seen)),
+    let (change, outcome) = match next_group {
+        Some((number, stage)) => {
+            let group = ObservedBrokerGroup::observe(cluster, observed, number);
+            let (direction, next_stage) = match stage {
+                FailoverStage::Off => ("on", turn_on(cluster, observed, &group)),
+                FailoverStage::On(_) => ("off", turn_off(cluster, observed, &group, &mut step)),
+                FailoverStage::Leaving => ("off", finish_leaving(observed, &group)),
             };
             debug_assert!(
-                next != Ok(FailoverStage::Off)
-                    || seen
-                        .brokers
-                        .iter()
-                        .filter(|broker| (broker.ordinal > 0) == (stage == FailoverStage::Leaving))
-                        .filter_map(|broker| observed.pod(&broker.pod)?.failover_status())
-                        .all(|member| member.state.is_none()),
-                "group {group} gets a fixed master beside an elected one"
+                next_stage != Ok(FailoverStage::Off) || !has_seen_election(observed, &group, stage),
+                "group {number} gets a fixed master beside an elected one"
             );
-            let outcome = next.map(|stage| cluster.failover.set_stage(group, stage));
-            (format!("{direction} in {}", seen.name), outcome)
+            let outcome = next_stage.map(|stage| cluster.failover.set_stage(number, stage));
+            (format!("{direction} in {}", group.name), outcome)
+        }
+        // All groups have fixed roles, so only the controller is left to remove.
+        None => {
+            let outcome = check_controller_unused(cluster, observed);
+            if outcome.is_ok() {
+                cluster.failover.controllers = None;
+            }
+            ("off in the name servers".to_owned(), outcome)
         }
     };
+
     let waiting = Some(match outcome {
-        Ok(()) => format!("failover is being turned {what}"),
-        Err(why) => format!("failover is not turned {what} yet: {why}"),
+        Ok(()) => format!("failover is being turned {change}"),
+        Err(why) => format!("failover is not turned {change} yet: {why}"),
     });
     FailoverRolloutPlan { step, waiting }
 }
 
-/// Whether no broker needs the controller any more. An unhealthy name server may be the reason why
-/// failover was removed.
-fn check_unused(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Result<(), String> {
+/// Whether a broker has seen an election that rules out fixed roles. If the group is in the `stage`
+/// of leaving, the slaves are examined, and otherwise the first broker.
+fn has_seen_election(
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+    stage: FailoverStage,
+) -> bool {
+    group
+        .brokers
+        .iter()
+        .filter(|broker| (broker.ordinal > 0) == (stage == FailoverStage::Leaving))
+        .filter_map(|broker| observed.pod(&broker.pod)?.failover_status())
+        .any(|member| member.state.is_some())
+}
+
+/// Checks that no broker needs the controller any more.
+///
+/// If all brokers report fixed roles, the name servers need not be healthy: an unhealthy name
+/// server may be the reason why the user removed failover.
+fn check_controller_unused(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> Result<(), String> {
     let pods = desired_pods(cluster).into_iter();
     let mut brokers = pods.filter(|pod| pod.component == ClusterComponent::Broker);
     let runs_failover = |name: &str| observed.pod(name).and_then(ObservedPod::runs_failover);
     if brokers.all(|broker| runs_failover(&broker.pod) == Some(false)) {
         return Ok(());
     }
-    check_quiet(cluster, observed)
+    check_settled(cluster, observed)
 }
 
-/// Whether all pods are healthy and have their current settings.
-fn check_quiet(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Result<(), String> {
+/// Checks that all pods are healthy and have their current settings.
+fn check_settled(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Result<(), String> {
     let (objects, _) = build_effective(cluster, observed);
     let roll = plan_rolling_restart(cluster, &objects, observed);
-    let outdated = || Some(format!("{} is to be restarted", roll.outdated.first()?.pod));
-    let waiting = roll.waiting.message().map(str::to_owned);
-    waiting.or_else(outdated).map_or(Ok(()), Err)
+
+    if let Some(why) = roll.waiting.message() {
+        return Err(why.to_owned());
+    }
+    match roll.outdated.first() {
+        Some(outdated) => Err(format!("{} is to be restarted", outdated.pod)),
+        None => Ok(()),
+    }
 }
 
-/// The same, and every broker of this group has caught up, even one that a user lets rolling
-/// restarts ignore. They may all be stopped.
+/// Checks that all brokers of a group may be stopped together.
+///
+/// All pods of the cluster must be healthy and have their current settings. Every broker of the
+/// group must have caught up, even a broker that the user has told rolling restarts to ignore.
 fn check_caught_up(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -196,7 +249,8 @@ fn check_caught_up(
     let set = names::broker_group(&cluster.name, group.group);
     let may_stop = SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&set));
     may_stop.map_err(|blocker| blocker.why)?;
-    check_quiet(cluster, observed)?;
+    check_settled(cluster, observed)?;
+
     desired_pods(cluster)
         .iter()
         .filter(|pod| pod.component == ClusterComponent::Broker && pod.group == group.group)
@@ -204,6 +258,8 @@ fn check_caught_up(
         .map_err(|unhealthy| unhealthy.why)
 }
 
+/// Returns the stage with which a group that has fixed roles turns failover on, or why it must
+/// wait.
 fn turn_on(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -213,74 +269,98 @@ fn turn_on(
     if cluster.broker.staged.contains_key(&group.group) {
         return Err("its size is changing".to_owned());
     }
+
     let Some((_, controller)) = observed.controller() else {
         return Err(NO_CONTROLLER.to_owned());
     };
-    // Its in-sync set says nothing about what was sent since.
-    let mut rows = controller.iter();
-    if rows.any(|row| row.broker_name == group.name && row.state.is_some()) {
+    // An in-sync set from an earlier election says nothing about the messages sent since then.
+    if controller
+        .iter()
+        .any(|row| row.broker_name == group.name && row.state.is_some())
+    {
         return Err("the controller has not forgotten its last election".to_owned());
     }
+
     Ok(cluster.failover.wanted)
 }
 
 const NO_CONTROLLER: &str = "the name servers have not elected a leader of their controller";
 
+/// Returns the next stage of a group that turns failover off, or why it must wait. Sets `step` if
+/// the first broker has to become the master first.
 fn turn_off(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
     step: &mut Option<PlannedMembershipStep>,
 ) -> Result<FailoverStage, String> {
-    // A user may give up before the first election. The first broker then still has everything.
-    let is_unelected =
-        |member: &ReplicaFailoverStatus| member.state.is_none() && member.report.log_id.is_none();
-    let is_untouched = |name: &str| {
-        observed.pod(name).is_some_and(|pod| {
-            pod.runs_failover() == Some(false) || pod.failover_status().is_some_and(is_unelected)
-        })
-    };
-    // The election may be waiting for a broker that does not come back.
-    let has_no_election = observed.controller().is_some_and(|(_, rows)| {
-        rows.iter()
-            .all(|row| row.broker_name != group.name || row.state.is_none())
-    });
-    let witnesses = if has_no_election { 1 } else { usize::MAX };
-    if group
-        .brokers
-        .iter()
-        .take(witnesses)
-        .all(|broker| is_untouched(&broker.pod))
-    {
+    // The user may remove failover before the first election. The first broker then still has every
+    // message, so the group can return to fixed roles at once.
+    if precedes_first_election(observed, group) {
         return Ok(FailoverStage::Off);
     }
+
     check_caught_up(cluster, observed, group)?;
     if observed.controller().is_none() {
         return Err(NO_CONTROLLER.to_owned());
     }
-    let first = names::broker_pod(&cluster.name, group.group, 0);
-    if group.master.as_ref() == Some(&first) {
+
+    let first_broker = names::broker_pod(&cluster.name, group.group, 0);
+    if group.master.as_ref() == Some(&first_broker) {
         return Ok(FailoverStage::Leaving);
     }
-    *step = promotion(observed, group, &first, "failover is being turned off");
-    Err(format!("{first} is not the master"))
+    *step = promotion(
+        observed,
+        group,
+        &first_broker,
+        "failover is being turned off",
+    );
+    Err(format!("{first_broker} is not the master"))
 }
 
+/// Whether a group has not elected a master yet, as far as its brokers and the controller know.
+fn precedes_first_election(observed: &ObservedCluster, group: &ObservedBrokerGroup) -> bool {
+    let is_unelected =
+        |member: &ReplicaFailoverStatus| member.state.is_none() && member.report.log_id.is_none();
+    let has_seen_no_election = |broker: &ObservedReplica| {
+        observed.pod(&broker.pod).is_some_and(|pod| {
+            pod.runs_failover() == Some(false) || pod.failover_status().is_some_and(is_unelected)
+        })
+    };
+
+    // The election may be waiting for a broker that does not come back. So if the controller knows
+    // of no election, only the first broker has to confirm that.
+    let controller_knows_no_election = observed.controller().is_some_and(|(_, rows)| {
+        rows.iter()
+            .all(|row| row.broker_name != group.name || row.state.is_none())
+    });
+    if controller_knows_no_election {
+        group.brokers.first().is_none_or(has_seen_no_election)
+    } else {
+        group.brokers.iter().all(has_seen_no_election)
+    }
+}
+
+/// Returns the next stage of a group whose slaves are getting their fixed roles, or why it must
+/// wait.
 fn finish_leaving(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
 ) -> Result<FailoverStage, String> {
-    let Some((first, slaves)) = group.brokers.split_first() else {
+    let Some((first_broker, slaves)) = group.brokers.split_first() else {
         return Ok(FailoverStage::Off);
     };
     let runs_failover = |pod: &str| observed.pod(pod).and_then(ObservedPod::runs_failover);
-    let leads = group.master.as_ref() == Some(&first.pod);
-    if !leads && group.master.is_none() && runs_failover(&first.pod).is_none() {
-        return Err(format!("{} does not answer", first.pod));
+
+    // If the first broker has lost the master role, the group returns to failover.
+    let is_master = group.master.as_ref() == Some(&first_broker.pod);
+    if !is_master && group.master.is_none() && runs_failover(&first_broker.pod).is_none() {
+        return Err(format!("{} does not answer", first_broker.pod));
     }
-    if !leads {
+    if !is_master {
         return Ok(FailoverStage::On(DataDurability::Required));
     }
+
     match slaves
         .iter()
         .find(|slave| runs_failover(&slave.pod) != Some(false))
@@ -290,44 +370,48 @@ fn finish_leaving(
     }
 }
 
-/// Whether a broker runs with a fixed role although it should be in controller mode, or the
-/// reverse.
+/// Whether a broker runs with a fixed role although it should be in controller mode, or vice versa.
 pub(super) fn changes_mode(
     cluster: &ValidatedClusterSpec,
-    wanted: &DesiredPod,
+    desired: &DesiredPod,
     pod: &ObservedPod,
 ) -> bool {
-    let applies = cluster.failover.applies_to(wanted.group, wanted.ordinal);
-    wanted.component == ClusterComponent::Broker && pod.runs_failover() == Some(!applies)
+    let needs_failover = cluster.failover.applies_to(desired.group, desired.ordinal);
+    desired.component == ClusterComponent::Broker && pod.runs_failover() == Some(!needs_failover)
 }
 
-/// The brokers that change their mode. They need each other, so none waits until another is
-/// healthy, and they are not evicted.
+/// Returns the restarts of the brokers that enter or leave controller mode.
+///
+/// These brokers need each other to become healthy. So they all restart at once, and they are
+/// deleted rather than evicted.
 pub(super) fn mode_restarts(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Vec<PodRestart> {
     let gate = SafetyGate::new(cluster, observed);
-    let restart = |wanted: DesiredPod| {
-        let pod = observed.pod(&wanted.pod)?;
-        if pod.terminating || !changes_mode(cluster, &wanted, pod) {
+    let restart_of = |desired: DesiredPod| {
+        let pod = observed.pod(&desired.pod)?;
+        if pod.terminating || !changes_mode(cluster, &desired, pod) {
             return None;
         }
-        gate.check(GatedStep::ChangeMode(&wanted)).ok()?;
-        let is_on = cluster.failover.applies_to(wanted.group, wanted.ordinal);
+        gate.check(GatedStep::ChangeMode(&desired)).ok()?;
+
+        let is_on = cluster.failover.applies_to(desired.group, desired.ordinal);
         Some(PodRestart {
             evict: false,
             uid: pod.uid.clone(),
             why: format!("failover is turned {}", if is_on { "on" } else { "off" }),
-            revision: target_revision(observed.stateful_set(&wanted.stateful_set))?,
-            pod: wanted.pod,
-            stateful_set: wanted.stateful_set,
+            revision: target_revision(observed.stateful_set(&desired.stateful_set))?,
+            pod: desired.pod,
+            stateful_set: desired.stateful_set,
         })
     };
+
     let pods = desired_pods(cluster).into_iter();
-    pods.filter_map(restart).collect()
+    pods.filter_map(restart_of).collect()
 }
 
+/// Returns the step that asks the controller to make `pod` the master of its group.
 fn promotion(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
@@ -345,7 +429,8 @@ fn promotion(
     })
 }
 
-/// A healthy slave or follower that stays and takes messages.
+/// Returns a broker that can become the next master: a ready slave or follower that is in sync, is
+/// not fenced, and is not about to be removed.
 pub(super) fn successor<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -360,7 +445,7 @@ pub(super) fn successor<'a>(
     })
 }
 
-/// Lets the master of a group hand over to its [`successor`], if there is one.
+/// Returns the step in which the master of a group hands over to its [`successor`], if it has one.
 pub(super) fn switchover(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -371,7 +456,7 @@ pub(super) fn switchover(
     promotion(observed, group, &successor.pod, why)
 }
 
-/// The switchover that comes before these restarts, if a master is among them.
+/// Returns the switchover that has to precede `restarts`, if one of them evicts a master.
 pub(super) fn switchover_before(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -379,31 +464,35 @@ pub(super) fn switchover_before(
 ) -> Option<PlannedMembershipStep> {
     restarts.iter().filter(|r| r.evict).find_map(|restart| {
         let group = ObservedBrokerGroup::observe(cluster, observed, names::group_of(&restart.pod)?);
+        if group.master.as_ref() != Some(&restart.pod) {
+            return None;
+        }
         let why = format!("{} is to be restarted", restart.pod);
-        (group.master.as_ref() == Some(&restart.pod))
-            .then(|| switchover(cluster, observed, &group, &why))?
+        switchover(cluster, observed, &group, &why)
     })
 }
 
-/// Lets the controller forget a group that was removed or has fixed roles again.
+/// Returns the step that makes the controller forget a group which was removed or has fixed roles
+/// again.
 pub(super) fn forget_unused(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<PlannedMembershipStep> {
     let (name_server, controller) = observed.controller()?;
     let is_unused = |name: &str| {
-        let group = cluster.broker.group_named(name)?;
-        Some(
+        cluster.broker.group_named(name).is_some_and(|group| {
             !cluster.broker.groups.contains_key(&group)
-                || cluster.failover.stage(group) == FailoverStage::Off,
-        )
+                || cluster.failover.stage(group) == FailoverStage::Off
+        })
     };
+
     let row = controller.iter().find(|row| {
         row.cluster == cluster.cluster_name
             && row.state.is_some()
             && !row.members.values().any(|member| member.is_alive)
-            && is_unused(&row.broker_name) == Some(true)
+            && is_unused(&row.broker_name)
     })?;
+
     Some(PlannedMembershipStep {
         group: row.broker_name.clone(),
         leader: name_server.name.clone(),

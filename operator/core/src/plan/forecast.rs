@@ -1,5 +1,7 @@
-//! What a change of the spec will do to a cluster that runs as its old spec says: which pods come,
-//! go and restart, and whose keys move. `kubectl rocket plan` prints it.
+//! Predicts what a change of the spec will do to a cluster that currently matches its old spec.
+//!
+//! The forecast says which pods are created, removed and restarted, and in which topics the message
+//! keys move to other queues. `kubectl rocket plan` prints it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,26 +14,30 @@ use crate::names;
 use crate::record::StatefulSetRecord;
 use crate::validate::ValidatedClusterSpec;
 
-/// The effects of a change, apart from those on objects that restart nothing.
+/// The effects of a spec change on pods and topics. Changes of other objects are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SpecChangeForecast {
     pub created: Vec<String>,
     pub removed: Vec<String>,
     /// The pods that restart at least once, with the reasons.
     pub restarts: BTreeMap<String, Vec<String>>,
-    /// The other pods that get new values, with the keys.
+    /// The pods that get new config values without a restart, with the changed keys.
     pub reconfigured: BTreeMap<String, Vec<String>>,
     /// The groups that keep their pool, because the mode does not let them replace their volumes.
     pub refused_groups: Vec<String>,
     /// Ordered and compacted topics whose keys go to other queues.
     pub key_moves: Vec<String>,
-    /// Those that keep groups from being removed, until `rebalanceTopics` names them.
+    /// Ordered and compacted topics that block the removal of a group until `rebalanceTopics` names
+    /// them.
     pub blocking_topics: Vec<String>,
 }
 
-/// Compares two specs that were validated with the same defaults. `live` are the cluster's
-/// StatefulSets, and `ordered_topics` has the number of broker groups of each ordered or compacted
-/// topic; they are taken to be the lowest.
+/// Predicts the effects of a change from `old` to `new`. Both specs must have been validated with
+/// the same defaults.
+///
+/// `live` holds the cluster's StatefulSets. `ordered_topics` gives the number of broker groups of
+/// each ordered or compacted topic; the topic is assumed to be on the groups with the lowest
+/// numbers.
 pub fn forecast(
     old: &ValidatedClusterSpec,
     new: &ValidatedClusterSpec,
@@ -42,99 +48,148 @@ pub fn forecast(
     if new.paused {
         return forecast;
     }
-    let pods = |cluster| -> BTreeMap<String, String> {
-        let pods = desired_pods(cluster).into_iter();
-        pods.map(|wanted| (wanted.pod, wanted.stateful_set))
-            .collect()
-    };
-    let mut before = pods(old);
-    let after = pods(new);
-    let mut new = new.clone();
-    let mut moving = BTreeSet::new();
-    for (group, pool) in &old.broker.groups {
-        let next = new.broker.groups.get(group);
-        if next.is_none_or(|next| next.storage_class_name == pool.storage_class_name) {
-            continue;
-        }
-        if pools::obstacle(&new).is_some() {
-            forecast.refused_groups.push(old.broker.name(*group));
-            new.broker.groups.insert(*group, pool.clone());
-        } else {
-            moving.insert(names::broker_group(&new.name, *group));
-        }
-    }
-    let new = &new;
+
+    let mut old_pods = stateful_sets_by_pod(old);
+    let new_pods = stateful_sets_by_pod(new);
+
+    let mut effective = new.clone();
+    let moving_sets = forecast_class_changes(old, &mut effective, &mut forecast);
     let old_objects = build(old);
-    let new_objects = build(new);
-    let live = StatefulSetRecord::read_all(live.iter().map(|set| &set.metadata));
-    for (pod, set) in after {
-        if before.remove(&pod).is_none() {
+    let new_objects = build(&effective);
+    let live_records = StatefulSetRecord::read_all(live.iter().map(|set| &set.metadata));
+
+    for (pod, set) in new_pods {
+        if old_pods.remove(&pod).is_none() {
             forecast.created.push(pod);
             continue;
         }
-        let [old_file, new_file] =
-            [&old_objects, &new_objects].map(|objects| objects.config_of(&pod).unwrap_or_default());
-        let [mut reasons, dynamic_keys] = changed_keys(old_file, new_file);
-        let [from, to] = [&old_objects, &new_objects]
-            .map(|objects| objects.records.get(&set).map(|record| &record.applied));
-        if from.map(|from| &from.template) != to.map(|to| &to.template) {
-            reasons.push("pod settings".to_owned());
-        }
-        if moving.contains(&set) {
-            reasons.push("another storage class".to_owned());
-        }
-        if let (Some(live), Some(to)) = (live.get(&set), to)
-            && live.pending_update.is_some()
-            && live.applied.spec_hash != to.spec_hash
-            && from.map(|from| update::fingerprint(old, from)) != Some(update::fingerprint(new, to))
+
+        let old_file = old_objects.config_of(&pod).unwrap_or_default();
+        let new_file = new_objects.config_of(&pod).unwrap_or_default();
+        let [mut restart_reasons, dynamic_keys] = changed_keys(old_file, new_file);
+
+        let old_settings = old_objects.records.get(&set).map(|record| &record.applied);
+        let new_settings = new_objects.records.get(&set).map(|record| &record.applied);
+        if old_settings.map(|applied| &applied.template)
+            != new_settings.map(|applied| &applied.template)
         {
-            reasons.push("the pending update of the operator".to_owned());
+            restart_reasons.push("pod settings".to_owned());
         }
-        if !reasons.is_empty() {
-            forecast.restarts.insert(pod, reasons);
+        if moving_sets.contains(&set) {
+            restart_reasons.push("another storage class".to_owned());
+        }
+
+        // A change that affects the pods also releases an operator update that was waiting.
+        if let (Some(live_record), Some(new_settings)) = (live_records.get(&set), new_settings)
+            && live_record.pending_update.is_some()
+            && live_record.applied.spec_hash != new_settings.spec_hash
+            && old_settings.map(|applied| update::fingerprint(old, applied))
+                != Some(update::fingerprint(&effective, new_settings))
+        {
+            restart_reasons.push("the pending update of the operator".to_owned());
+        }
+
+        if !restart_reasons.is_empty() {
+            forecast.restarts.insert(pod, restart_reasons);
         } else if !dynamic_keys.is_empty() {
             forecast.reconfigured.insert(pod, dynamic_keys);
         }
     }
-    forecast.removed = before.into_keys().collect();
-    for (topic, &groups) in ordered_topics.iter().filter(|_| !new.hibernated) {
-        let writable = |cluster, groups: &BTreeSet<i32>| {
-            Vec::from_iter(
-                groups
-                    .iter()
-                    .copied()
-                    .filter(|group| may_take_messages(cluster, *group)),
-            )
-        };
-        let lowest = old
-            .broker
-            .groups
-            .keys()
-            .take(usize::try_from(groups).unwrap_or(0));
-        let now = BTreeSet::from_iter(lowest.copied());
-        let desired = &new.broker.desired_groups;
-        let is_named = new.broker.rebalance_topics.contains(topic);
-        let later = if is_named { desired } else { &now };
-        if !later.is_subset(desired) {
-            forecast.blocking_topics.push(topic.clone());
-        } else if writable(old, &now) != writable(new, later) {
-            forecast.key_moves.push(topic.clone());
-        }
+    forecast.removed = old_pods.into_keys().collect();
+
+    if !effective.hibernated {
+        forecast_key_moves(old, &effective, ordered_topics, &mut forecast);
     }
     forecast
 }
 
-/// The keys whose values differ: those that need a restart, and those that do not.
-fn changed_keys(old: &str, new: &str) -> [Vec<String>; 2] {
-    fn parts(file: &str) -> [BTreeSet<&str>; 2] {
-        let mut lines = file.lines();
-        let fixed = lines.by_ref().take_while(|line| *line != DYNAMIC_MARK);
-        [fixed.collect(), lines.collect()]
+/// Returns the name of the StatefulSet of each pod that a cluster should have.
+fn stateful_sets_by_pod(cluster: &ValidatedClusterSpec) -> BTreeMap<String, String> {
+    desired_pods(cluster)
+        .into_iter()
+        .map(|desired| (desired.pod, desired.stateful_set))
+        .collect()
+}
+
+/// Returns the StatefulSets that move to another storage class.
+///
+/// A group that cannot move gets its old pool back in `new`, and is added to the refused groups of
+/// `forecast`.
+fn forecast_class_changes(
+    old: &ValidatedClusterSpec,
+    new: &mut ValidatedClusterSpec,
+    forecast: &mut SpecChangeForecast,
+) -> BTreeSet<String> {
+    let mut moving_sets = BTreeSet::new();
+    for (group, old_pool) in &old.broker.groups {
+        let new_pool = new.broker.groups.get(group);
+        if new_pool.is_none_or(|pool| pool.storage_class_name == old_pool.storage_class_name) {
+            continue;
+        }
+
+        if pools::obstacle(new).is_some() {
+            forecast.refused_groups.push(old.broker.name(*group));
+            new.broker.groups.insert(*group, old_pool.clone());
+        } else {
+            moving_sets.insert(names::broker_group(&new.name, *group));
+        }
     }
-    let old = parts(old);
-    let new = parts(new);
-    [0, 1].map(|part| {
-        let lines = old[part].symmetric_difference(&new[part]);
+    moving_sets
+}
+
+/// Adds to `forecast` the ordered topics whose keys move to other queues, and those that block the
+/// removal of a group.
+fn forecast_key_moves(
+    old: &ValidatedClusterSpec,
+    new: &ValidatedClusterSpec,
+    ordered_topics: &BTreeMap<String, i32>,
+    forecast: &mut SpecChangeForecast,
+) {
+    let writable_groups = |cluster: &ValidatedClusterSpec, groups: &BTreeSet<i32>| -> Vec<i32> {
+        groups
+            .iter()
+            .copied()
+            .filter(|group| may_take_messages(cluster, *group))
+            .collect()
+    };
+    let desired_groups = &new.broker.desired_groups;
+
+    for (topic, &group_count) in ordered_topics {
+        let old_groups: BTreeSet<i32> = old
+            .broker
+            .groups
+            .keys()
+            .copied()
+            .take(usize::try_from(group_count).unwrap_or(0))
+            .collect();
+        let is_rebalanced = new.broker.rebalance_topics.contains(topic);
+        let new_groups = if is_rebalanced {
+            desired_groups
+        } else {
+            &old_groups
+        };
+
+        if !new_groups.is_subset(desired_groups) {
+            forecast.blocking_topics.push(topic.clone());
+        } else if writable_groups(old, &old_groups) != writable_groups(new, new_groups) {
+            forecast.key_moves.push(topic.clone());
+        }
+    }
+}
+
+/// Returns the keys whose values differ between two config files: first the keys that need a
+/// restart, then the keys that can be set in running brokers.
+fn changed_keys(old_file: &str, new_file: &str) -> [Vec<String>; 2] {
+    fn sections(file: &str) -> [BTreeSet<&str>; 2] {
+        let mut lines = file.lines();
+        let static_lines = lines.by_ref().take_while(|line| *line != DYNAMIC_MARK);
+        [static_lines.collect(), lines.collect()]
+    }
+
+    let old_sections = sections(old_file);
+    let new_sections = sections(new_file);
+    [0, 1].map(|section| {
+        let lines = old_sections[section].symmetric_difference(&new_sections[section]);
         let keys = lines.filter_map(|line| Some(line.split_once('=')?.0.to_owned()));
         BTreeSet::from_iter(keys).into_iter().collect()
     })

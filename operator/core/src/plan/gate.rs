@@ -1,8 +1,8 @@
 //! The one place that says whether a disruptive step may be taken now (`docs/guarantees.md`).
 //!
-//! The other modules of a plan find the next step towards the spec, and [`SafetyGate::check`] holds
-//! it against the rules. A step that is held back holds back nothing else. The annotation
-//! `rocketcluster.io/restart: now` skips all rules but that of [`GatedStep::StopPod`].
+//! The other planning modules find the next step towards the spec, and [`SafetyGate::check`] checks
+//! that step against the rules. A blocked step does not block any other step. The annotation
+//! `rocketcluster.io/restart: now` skips all rules except the rule for [`GatedStep::StopPod`].
 
 mod availability;
 mod data;
@@ -20,24 +20,26 @@ use crate::names;
 use crate::text::list;
 use crate::validate::{ValidatedClusterSpec, ValidatedTlsSpec};
 
-/// A step that can cost availability, protection, messages or their order.
+/// A step that can reduce availability or security, lose messages, or break their order.
 #[derive(Clone, Copy)]
 pub(super) enum GatedStep<'a> {
-    /// End a pod, for whatever reason. If its claim is being deleted, that deletes its volume.
+    /// Stop a pod, for whatever reason. If its claim is being deleted, stopping the pod deletes its
+    /// volume.
     StopPod(&'a DesiredPod),
-    /// End several pods of this StatefulSet at once, or one of them for good.
+    /// Stop several pods of this StatefulSet at once, or one of them permanently.
     StopPods(&'a str),
     /// Restart a broker.
     RestartBroker(&'a DesiredPod, &'a ObservedPod),
-    /// Restart a broker so that its group takes no messages, together with those of `others`.
+    /// Restart a broker whose group then accepts no messages, while the groups in `others` are
+    /// interrupted too.
     RestartInParallel { group: i32, others: &'a [i32] },
     /// Restart a healthy name server, while these pods still have old settings.
     RestartNameServer(&'a [OutdatedPod]),
     /// Restart a broker to turn failover on or off.
     ChangeMode(&'a DesiredPod),
-    /// Let a running broker take no new messages, while these pods restart.
+    /// Stop a running broker from accepting messages, while these pods restart.
     Fence(&'a str, &'a [PodRestart]),
-    /// Let a group take no new messages, because the spec has it no more.
+    /// Stop a group from accepting messages, because it was removed from the spec.
     CloseGroup(i32),
     /// Move the queues of a group's topics to other groups.
     MoveQueues(i32),
@@ -47,15 +49,16 @@ pub(super) enum GatedStep<'a> {
     DiscardGroup(i32),
     /// Delete a group whose master is gone, with its unread messages.
     GiveUpGroup(i32),
-    /// Stop the last broker of a group with slaves for good.
+    /// Permanently stop the broker with the highest ordinal in a master-slave group.
     RemoveSlave(&'a ObservedBrokerGroup),
     /// Take the member with this id out of a dledger group.
     RemoveMember(&'a ObservedBrokerGroup, &'a str),
     /// Restart a broker with an empty volume.
     DeleteVolume(&'a DesiredPod, &'a ObservedPod),
-    /// The same for the storage class of its pool. A master hands over first.
+    /// Restart a broker with an empty volume of its pool's storage class. A master hands over
+    /// first.
     ReplaceVolume(&'a DesiredPod, &'a ObservedPod),
-    /// Let the Apache master of a group take no new messages.
+    /// Stop the Apache master of a group from accepting messages.
     CloseSource(i32),
     /// Replace the Apache master of a group by its first broker.
     TakeOver(i32),
@@ -78,9 +81,9 @@ pub(super) enum StepRisk {
     UnreadMessages,
     /// A protection that both the running servers and the spec have.
     WeakerSecurity,
-    /// The order of the messages of a key.
+    /// The order of the messages that have the same key.
     KeyOrder,
-    /// A working server, for settings that may not work.
+    /// A working server, which would be restarted with settings that may not work.
     UnprovenSettings,
 }
 
@@ -94,6 +97,7 @@ pub(super) struct StepBlocker {
 }
 
 impl StepRisk {
+    /// Returns the error for a step that is blocked by this risk, and only has to wait.
     fn waits(self, why: impl Into<String>) -> Result<(), StepBlocker> {
         Err(StepBlocker {
             risk: self,
@@ -102,6 +106,7 @@ impl StepRisk {
         })
     }
 
+    /// Returns the error for a step that is blocked by this risk until the user applies `remedy`.
     fn refuses(self, why: String, remedy: &str) -> Result<(), StepBlocker> {
         Err(StepBlocker {
             risk: self,
@@ -111,7 +116,7 @@ impl StepRisk {
     }
 }
 
-/// Holds steps against one observation of a cluster.
+/// Checks disruptive steps against one observation of a cluster.
 pub(super) struct SafetyGate<'a> {
     cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -131,18 +136,18 @@ impl<'a> SafetyGate<'a> {
         }
     }
 
-    /// Whether the step may be taken now.
+    /// Checks whether the step may be taken now.
     pub(super) fn check(&self, step: GatedStep<'_>) -> Result<(), StepBlocker> {
         match step {
-            GatedStep::StopPod(wanted) => self.keeps_claim(wanted),
+            GatedStep::StopPod(desired) => self.keeps_claim(desired),
             GatedStep::StopPods(set) => self.keeps_claims(set),
-            GatedStep::RestartBroker(wanted, pod) => {
-                self.keeps_quorum(wanted, pod)?;
-                self.restart_keeps_queues(wanted, pod)?;
-                self.keeps_readable_queues(wanted, pod)?;
-                if check_healthy(self.observed, wanted, None).is_ok() {
+            GatedStep::RestartBroker(desired, pod) => {
+                self.keeps_quorum(desired, pod)?;
+                self.restart_keeps_queues(desired, pod)?;
+                self.keeps_readable_queues(desired, pod)?;
+                if check_healthy(self.observed, desired, None).is_ok() {
                     self.has_proven_image()?;
-                    self.spreads_no_failure(wanted.group)?;
+                    self.spreads_no_failure(desired.group)?;
                 }
                 Ok(())
             }
@@ -151,9 +156,9 @@ impl<'a> SafetyGate<'a> {
                 self.has_proven_image()?;
                 self.keeps_controller(outdated)
             }
-            GatedStep::ChangeMode(wanted) => {
-                self.keeps_claims(&wanted.stateful_set)?;
-                self.keeps_last_master(wanted)
+            GatedStep::ChangeMode(desired) => {
+                self.keeps_claims(&desired.stateful_set)?;
+                self.keeps_last_master(desired)
             }
             GatedStep::Fence(pod, restarts) => self.fence_keeps_queues(pod, restarts),
             GatedStep::CloseGroup(group) => self.close_keeps_queues(group),
@@ -172,11 +177,11 @@ impl<'a> SafetyGate<'a> {
             }
             GatedStep::RemoveSlave(group) => self.can_spare_slave(group),
             GatedStep::RemoveMember(group, id) => availability::can_spare_member(group, id),
-            GatedStep::DeleteVolume(wanted, pod) if pod.is_stranded() => {
-                self.is_loss_accepted(wanted, pod)
+            GatedStep::DeleteVolume(desired, pod) if pod.is_stranded() => {
+                self.is_loss_accepted(desired, pod)
             }
-            GatedStep::DeleteVolume(wanted, pod) => self.can_spare_volume(wanted, pod),
-            GatedStep::ReplaceVolume(wanted, pod) => self.can_replace_volume(wanted, pod),
+            GatedStep::DeleteVolume(desired, pod) => self.can_spare_volume(desired, pod),
+            GatedStep::ReplaceVolume(desired, pod) => self.can_replace_volume(desired, pod),
             GatedStep::CloseSource(group) => {
                 self.keeps_claims(&names::broker_group(&self.cluster.name, group))?;
                 self.can_replace_source(group)
@@ -198,8 +203,11 @@ impl<'a> SafetyGate<'a> {
     }
 
     fn group(&self, group: i32) -> Option<&ObservedBrokerGroup> {
-        let all = self.groups();
-        all.get(all.binary_search_by_key(&group, |own| own.group).ok()?)
+        let groups = self.groups();
+        let index = groups
+            .binary_search_by_key(&group, |candidate| candidate.group)
+            .ok()?;
+        groups.get(index)
     }
 
     fn inventories(&self) -> &MasterMetadataInventories {
@@ -211,80 +219,98 @@ impl<'a> SafetyGate<'a> {
         self.cluster.broker.name(group)
     }
 
-    /// A restart for the rest of a change would have to be repeated for its image.
+    /// Checks that no image check is pending. A pod that restarted for the rest of a change would
+    /// have to restart again for the new image.
     fn has_proven_image(&self) -> Result<(), StepBlocker> {
         let waiting = self.cluster.rollout.image_check.as_ref();
         waiting.map_or(Ok(()), |why| StepRisk::UnprovenSettings.waits(why))
     }
 
-    /// While a group fails its send check, only that group restarts, and only with other settings.
+    /// Checks that a restart does not spread a failure. While a group fails its send check, only
+    /// that group may restart, and only with other settings than those that failed.
     fn spreads_no_failure(&self, group: i32) -> Result<(), StepBlocker> {
-        let own = self.cluster.rollout.send_failures.get(&group);
+        let failure = self.cluster.rollout.send_failures.get(&group);
         match send_check::waiting(self.cluster) {
-            Some(why) if own.is_none_or(|own| !own.has_other_spec) => {
+            Some(why) if failure.is_none_or(|failure| !failure.has_other_spec) => {
                 StepRisk::UnprovenSettings.waits(why)
             }
             _ => Ok(()),
         }
     }
 
-    /// No step is weaker than both the running servers and the spec.
+    /// Checks that the TLS settings `next` are not weaker than both the spec and a running server.
     fn keeps_protection(&self, next: &ValidatedTlsSpec) -> Result<(), StepBlocker> {
-        let pods = self.observed.staying_pods();
-        let mut running = pods.filter_map(|pod| pod.tls.as_ref());
-        let is_weaker = |other: &ValidatedTlsSpec| {
-            other.checks && !next.checks || other.enforces() && !next.enforces()
+        let is_weaker_than = |other: &ValidatedTlsSpec| {
+            (other.checks && !next.checks) || (other.enforces() && !next.enforces())
         };
-        if self.cluster.security.tls.as_ref().is_some_and(is_weaker) && running.any(is_weaker) {
-            return StepRisk::WeakerSecurity.waits("the servers would check less than before");
+        let is_weaker_than_spec = self
+            .cluster
+            .security
+            .tls
+            .as_ref()
+            .is_some_and(is_weaker_than);
+        let mut running_settings = self
+            .observed
+            .staying_pods()
+            .filter_map(|pod| pod.tls.as_ref());
+
+        if is_weaker_than_spec && running_settings.any(is_weaker_than) {
+            return StepRisk::WeakerSecurity
+                .waits("the servers would have weaker TLS checks than before");
         }
         Ok(())
     }
 
-    /// With other queues, a key goes to another queue. Only the user may allow that.
+    /// Checks that moving the queues of a group changes the queue of no message key. When the
+    /// queues of a topic change, its keys map to other queues, and only the user may allow that.
     fn keeps_keys(&self, group: i32) -> Result<(), StepBlocker> {
-        let Some((_, own)) = self.inventories().get(&group) else {
+        let Some((_, inventory)) = self.inventories().get(&group) else {
             return StepRisk::KeyOrder.waits(self.no_answer(group));
         };
-        let fixed: Vec<String> = own
+
+        let static_topics: Vec<String> = inventory
             .topics
             .iter()
             .filter(|(_, topic)| topic.logical_queues.is_some_and(|queues| queues > 0))
             .map(|(name, _)| name.clone())
             .collect();
-        if !fixed.is_empty() {
+        if !static_topics.is_empty() {
             return StepRisk::KeyOrder.refuses(
                 format!(
                     "the queues of its static topics ({}) cannot move",
-                    list(&fixed)
+                    list(&static_topics)
                 ),
                 "delete these topics, or add the group to the spec again",
             );
         }
-        let lost = self
+
+        // A group with an empty volume lacks its ordered topics for a moment, so the recorded
+        // placements count too.
+        let missing_topics = self
             .observed
             .topic_placements
             .iter()
             .filter(|(name, groups)| {
-                groups.contains(&self.name(group)) && !own.topics.contains_key(*name)
+                groups.contains(&self.name(group)) && !inventory.topics.contains_key(*name)
             })
             .map(|(name, _)| name.clone())
             .filter(|name| !self.cluster.broker.rebalance_topics.contains(name));
-        let pinned: Vec<String> = own
+        let pinned_topics: Vec<String> = inventory
             .topics
             .iter()
             .filter(|(_, topic)| topic.write_queues > 0)
             .filter(|(name, _)| has_pinned_keys(self.cluster, self.inventories(), name))
             .map(|(name, _)| name.clone())
-            .chain(lost)
+            .chain(missing_topics)
             .collect();
-        if pinned.is_empty() {
+        if pinned_topics.is_empty() {
             return Ok(());
         }
+
         StepRisk::KeyOrder.refuses(
             format!(
                 "the keys of its ordered or compacted topics ({}) would move to other queues",
-                list(&pinned)
+                list(&pinned_topics)
             ),
             "name these topics in spec.broker.rebalanceTopics if new messages may overtake unread ones, or add the group to the spec again",
         )

@@ -1,5 +1,5 @@
-//! The observed state of a broker group: which broker accepts sends, and how far the others are
-//! behind.
+//! The observed state of a broker group: which broker accepts messages, and how far the others lag
+//! behind it.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,20 @@ use protocol::controller::{
     ControllerBrokerGroupState, ReplicaActivityInEpoch, ReplicaFailoverStatus, ReplicaId,
 };
 
-use super::{ObservedCluster, ObservedPod, ObservedRaftMember, ReplicationStatus};
+use super::{
+    ObservedCluster, ObservedPod, ObservedRaftMember, ObservedRaftPeer, ObservedSlave,
+    ReplicationStatus,
+};
 use crate::api::{BrokerStatusRole, ClusterMode};
 use crate::build::{PERMISSION, allows_writes, configured_role};
 use crate::names;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// A broker counts as caught up if it is at most this many bytes behind its master. This is the
-/// broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB) plus the same again, because the
-/// two ends of the log are read one after the other. While the master stops, the slave copies the
-/// rest.
+/// A broker counts as caught up if it lags at most this many bytes behind its master.
+///
+/// This is twice the broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB), because the
+/// ends of the two logs are not read at the same moment. The slave copies the rest while the master
+/// stops.
 pub const MAX_LAG_BYTES: i64 = 16 << 20;
 
 /// One broker of a group.
@@ -24,29 +28,29 @@ pub const MAX_LAG_BYTES: i64 = 16 << 20;
 pub struct ObservedReplica {
     pub pod: String,
     pub ordinal: i32,
-    /// `None` while no master is elected, or if the pod does not answer.
+    /// The broker's role, or `None` while no master is elected or if the pod does not respond.
     pub role: Option<BrokerStatusRole>,
     /// The broker id in the name servers.
     pub broker_id: Option<i64>,
     /// Bytes behind its master, if both ends are known; 0 for the master itself.
     pub lag_bytes: Option<i64>,
-    /// Whether it follows its master and has caught up; `None` if no master answers. True for the
-    /// master itself.
+    /// Whether the broker follows its master and has caught up, or `None` if no master responds.
+    /// True for the master itself.
     pub in_sync: Option<bool>,
-    /// Whether it may vote in a dledger group, if a leader reports it.
+    /// Whether the broker may vote in its dledger group, or `None` if no leader reports that.
     pub voter: Option<bool>,
 }
 
-/// A broker group.
+/// The observed state of a broker group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedBrokerGroup {
     pub group: i32,
-    /// `brokerName`.
+    /// The `brokerName` of the group.
     pub name: String,
     pub brokers: Vec<ObservedReplica>,
-    /// The broker that accepts sends.
+    /// The pod of the master.
     pub master: Option<String>,
-    /// The master acknowledges no sends, because no slave is in sync.
+    /// Whether the master acknowledges no messages, because no slave is in sync.
     pub lacks_copies: bool,
     /// The report of the leader, in a dledger group.
     pub elected: Option<ObservedRaftGroup>,
@@ -61,9 +65,9 @@ pub struct ObservedFailoverGroup {
     pub state: Option<ControllerBrokerGroupState>,
     /// The pod of each member.
     pub pods: BTreeMap<ReplicaId, String>,
-    /// The master reaches the controller.
+    /// Whether the master reaches the controller.
     pub has_controller: bool,
-    /// The master refuses sends, because no slave is in sync.
+    /// Whether the master rejects messages, because no slave is in sync.
     pub refuses_sends: bool,
     /// Why there is no master, and the remedy.
     pub problem: Option<String>,
@@ -82,19 +86,40 @@ pub struct ObservedRaftGroup {
 }
 
 impl ObservedRaftGroup {
-    /// The number of voters that are a majority.
+    /// Returns the group as its leader reports it.
+    fn from_leader(leader: &ObservedRaftMember) -> Self {
+        let ids_where = |predicate: &dyn Fn(&ObservedRaftPeer) -> bool| -> Vec<String> {
+            leader
+                .peers
+                .iter()
+                .filter(|peer| predicate(peer))
+                .map(|peer| peer.id.clone())
+                .collect()
+        };
+
+        Self {
+            members: ids_where(&|_| true),
+            voters: ids_where(&|peer| peer.voter),
+            active: ids_where(&|peer| peer.voter && (peer.id == leader.id || peer.caught_up())),
+            leader_id: leader.id.clone(),
+            term: leader.term,
+        }
+    }
+
+    /// The number of voters that form a majority in a group with `voters` voters.
     pub fn quorum(voters: usize) -> usize {
         voters / 2 + 1
     }
 
-    /// How many voters with the whole log are left while this member is down, and how many are
-    /// needed.
+    /// Returns how many active voters remain while the member `id` is down, and how many a majority
+    /// needs.
     pub fn quorum_without(&self, id: &str) -> (usize, usize) {
-        let left = self.active.iter().filter(|voter| *voter != id).count();
-        (left, Self::quorum(self.voters.len()))
+        let remaining = self.active.iter().filter(|voter| *voter != id).count();
+        (remaining, Self::quorum(self.voters.len()))
     }
 
-    /// The same after the member was removed from the group.
+    /// Returns how many active voters remain after the member `id` is removed from the group, and
+    /// how many a majority of the smaller group needs.
     pub fn quorum_after_removal(&self, id: &str) -> (usize, usize) {
         let voters = self.voters.iter().filter(|voter| *voter != id).count();
         (self.quorum_without(id).0, Self::quorum(voters))
@@ -111,27 +136,29 @@ impl ObservedBrokerGroup {
                 (ordinal, observed.pod(&pod))
             })
             .collect();
-        let mut seen = Self {
+
+        let mut state = Self {
             group,
             name,
             ..Self::default()
         };
+
         if cluster.mode == ClusterMode::DLedger {
-            seen.observe_members(cluster, &pods);
+            state.observe_members(cluster, &pods);
         } else if cluster.failover.stage(group) == FailoverStage::Off {
-            seen.observe_slaves(cluster, &pods);
+            state.observe_slaves(cluster, &pods);
         } else {
-            seen.observe_failover(cluster, observed, &pods);
+            state.observe_failover(cluster, observed, &pods);
         }
-        seen
+        state
     }
 
-    /// One of its brokers.
+    /// Returns the broker with this ordinal.
     pub fn broker(&self, ordinal: i32) -> Option<&ObservedReplica> {
         self.brokers.iter().find(|b| b.ordinal == ordinal)
     }
 
-    /// Whether it has a master that clients find and that acknowledges sends.
+    /// Whether the group has a master that clients can find and that acknowledges messages.
     pub fn takes_messages(&self, observed: &ObservedCluster) -> bool {
         let master = self.master.as_ref().and_then(|pod| observed.pod(pod));
         let report = master.and_then(|pod| pod.server.as_ref());
@@ -155,64 +182,46 @@ impl ObservedBrokerGroup {
         }
     }
 
+    /// Fills in the state of a group with fixed roles, whose first broker is the master.
     fn observe_slaves(
         &mut self,
         cluster: &ValidatedClusterSpec,
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
-        let replication = |pod: Option<&ObservedPod>| {
-            let server = pod.and_then(|pod| pod.server.as_ref());
-            server.map_or(ReplicationStatus::Unknown, |server| {
-                server.replication.clone()
-            })
-        };
-        let master = pods
-            .first()
-            .map_or(ReplicationStatus::Unknown, |(_, pod)| replication(*pod));
+        let first_pod = pods.first().and_then(|(_, pod)| *pod);
+        let first_server = first_pod.and_then(|pod| pod.server.as_ref());
+        let first_status = first_server.map(|server| &server.replication);
+
         for (ordinal, pod) in pods {
             let mut broker = self.replica_state(cluster, *ordinal);
             broker.role = configured_role(cluster, self.group, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
-            match (&master, broker.role) {
-                (ReplicationStatus::Master { .. }, Some(BrokerStatusRole::Master)) => {
-                    broker.lag_bytes = Some(0);
-                    broker.in_sync = Some(true);
-                }
-                (ReplicationStatus::Master { end, slaves }, _) => {
-                    if let ReplicationStatus::Slave { end: own } = replication(*pod) {
-                        broker.lag_bytes = Some((end - own).max(0));
-                    }
-                    let caught_up = broker.lag_bytes.is_some_and(|lag| lag <= MAX_LAG_BYTES);
-                    // If the master does not report this slave, it may see it under the address of
-                    // a proxy. Then the slave's own report counts.
-                    let ip = pod.and_then(|pod| pod.ip.as_deref());
-                    let known = slaves.iter().find(|s| Some(s.ip.as_str()) == ip);
-                    let follows = known.map_or(pod.is_some_and(|pod| pod.ready), |s| s.in_sync);
-                    broker.in_sync = Some(caught_up && follows);
-                }
-                _ => {}
+            if let Some(ReplicationStatus::Master { end, slaves }) = first_status {
+                broker.compare_with_fixed_master(*pod, *end, slaves);
             }
             self.brokers.push(broker);
         }
-        // After a change of the mode, a master keeps its role until it restarts.
-        let report = pods.first().and_then(|&(_, pod)| pod?.server.as_ref());
-        let role = report.and_then(|report| report.values.get("brokerRole"));
+
+        // After a change of the mode, a master stays synchronous until it restarts.
+        let running_role = first_server.and_then(|server| server.values.get("brokerRole"));
         let is_synchronous = cluster.mode == ClusterMode::MasterSlaveSync
-            || role.is_some_and(|role| role == "SYNC_MASTER");
+            || running_role.is_some_and(|role| role == "SYNC_MASTER");
         self.lacks_copies = is_synchronous
             && self.brokers.len() > 1
             && self.brokers[1..].iter().all(|b| b.in_sync == Some(false));
-        let serves = |pod: &&ObservedPod| {
-            pod.ready && pod.server.as_ref().is_some_and(|server| server.registered)
-        };
-        let first = pods.first().and_then(|(_, pod)| *pod).filter(serves);
+
         // After a takeover, the first broker runs as a slave until it has restarted.
-        let is_slave = matches!(master, ReplicationStatus::Slave { .. });
-        if !is_slave && !cluster.broker.follows_source(self.group) {
-            self.master = first.map(|pod| pod.name.clone());
+        let runs_as_slave = matches!(first_status, Some(ReplicationStatus::Slave { .. }));
+        let is_registered = first_server.is_some_and(|server| server.registered);
+        if is_registered && !runs_as_slave && !cluster.broker.follows_source(self.group) {
+            self.master = first_pod
+                .filter(|pod| pod.ready)
+                .map(|pod| pod.name.clone());
         }
     }
 
+    /// Fills in the state of a group with failover, from the reports of its members and of the
+    /// controller.
     fn observe_failover(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -220,123 +229,169 @@ impl ObservedBrokerGroup {
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
         let members = || pods.iter().filter_map(|(_, pod)| (*pod)?.failover_status());
-        let row = observed
+        let controller_row = observed
             .controller()
-            .and_then(|(_, rows)| rows.iter().find(|g| g.broker_name == self.name));
-        // The controller is asked first, so a member may know a newer state.
+            .and_then(|(_, rows)| rows.iter().find(|row| row.broker_name == self.name));
+
+        // The controller is queried first, so a member may know a newer state.
         let state = members()
             .filter_map(|member| member.state.as_ref())
-            .chain(row.and_then(|row| row.state.as_ref()))
+            .chain(controller_row.and_then(|row| row.state.as_ref()))
             .max_by_key(|state| (state.epoch, state.version));
-        let is_current = |member: &ReplicaFailoverStatus| {
-            state.is_some_and(|state| state.epoch == member.report.seen_epoch)
-        };
-        // A master that was replaced may not know it yet.
-        let master = members().find(|member| member.is_master && is_current(member));
-        let mut ids = BTreeMap::new();
+        // A master that was replaced may not know it yet, so its epoch must be the newest.
+        let master = members().find(|member| {
+            member.is_master && state.is_some_and(|state| state.epoch == member.report.seen_epoch)
+        });
+
+        let mut pods_by_id = BTreeMap::new();
         for (ordinal, pod) in pods {
             let mut broker = self.replica_state(cluster, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
-            let own = pod.and_then(ObservedPod::failover_status);
-            // A store that comes from elsewhere brings its id along.
-            match own.map(|own| own.report.id).filter(|id| *id != 0) {
-                Some(id) => drop(ids.insert(id, broker.pod.clone())),
-                None => {
-                    let id = ReplicaId::from(ordinal.unsigned_abs()) + 1;
-                    ids.entry(id).or_insert_with(|| broker.pod.clone());
-                }
+            let status = pod.and_then(ObservedPod::failover_status);
+
+            // A reported id overrides the one derived from the ordinal, because a store that comes
+            // from elsewhere keeps its id.
+            let reported_id = status.map(|status| status.report.id).filter(|id| *id != 0);
+            if let Some(id) = reported_id {
+                pods_by_id.insert(id, broker.pod.clone());
+            } else {
+                let id = ReplicaId::from(ordinal.unsigned_abs()) + 1;
+                pods_by_id.entry(id).or_insert_with(|| broker.pod.clone());
             }
+
             if let Some((master, state)) = master.zip(state) {
-                let leads = own.is_some_and(|own| own.report.id == master.report.id);
-                let follows = own.is_some_and(|own| {
-                    state.in_sync.contains(&own.report.id)
-                        && own.report.activity == ReplicaActivityInEpoch::Following
-                        && own.report.is_trusted
-                        && is_current(own)
-                });
-                broker.role = own.map(|_| BrokerStatusRole::Slave);
-                broker.lag_bytes = own.and_then(|own| {
-                    master
-                        .report
-                        .max_phy_offset
-                        .saturating_sub(own.report.max_phy_offset)
-                        .try_into()
-                        .ok()
-                });
-                broker.in_sync = Some(leads || follows);
-                if leads {
-                    broker.role = Some(BrokerStatusRole::Master);
+                broker.compare_with_elected_master(status, master, state);
+                if broker.role == Some(BrokerStatusRole::Master) {
                     self.master = Some(broker.pod.clone());
                 }
             }
             self.brokers.push(broker);
         }
+
         self.lacks_copies = master.is_some_and(|master| master.refuses_sends);
         self.failover = Some(ObservedFailoverGroup {
             state: state.cloned(),
-            pods: ids,
+            pods: pods_by_id,
             has_controller: master.is_some_and(|master| master.has_controller),
             refuses_sends: master.is_some_and(|master| master.refuses_sends),
-            problem: row
+            problem: controller_row
                 .and_then(|row| row.problem.clone())
                 .or_else(|| members().find_map(|member| member.problem.clone())),
         });
     }
 
+    /// Fills in the state of a dledger group, from the report of its leader.
     fn observe_members(
         &mut self,
         cluster: &ValidatedClusterSpec,
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
-        let member = |pod: Option<&ObservedPod>| -> Option<ObservedRaftMember> {
-            match &pod?.server.as_ref()?.replication {
-                ReplicationStatus::Member(member) => Some(member.clone()),
-                _ => None,
-            }
-        };
-        // Two members may both believe that they are leader. The one with the later term is right.
-        let leader: Option<ObservedRaftMember> = pods
+        // Two members may both believe that they are the leader. The one with the later term is
+        // right.
+        let leader = pods
             .iter()
-            .filter_map(|(_, pod)| member(*pod))
+            .filter_map(|(_, pod)| raft_report(*pod))
             .filter(|member| member.leads)
             .max_by_key(|member| member.term);
+
         for (ordinal, pod) in pods {
             let mut broker = self.replica_state(cluster, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
-            let own = member(*pod);
-            if let Some(leader) = &leader {
+
+            if let Some(leader) = leader {
                 let id = names::member_id(*ordinal);
-                let leads = leader.id == id;
+                let is_leader = leader.id == id;
                 let peer = leader.peers.iter().find(|peer| peer.id == id);
-                broker.role = own.is_some().then_some(if leads {
+                let role = if is_leader {
                     BrokerStatusRole::Master
                 } else {
                     BrokerStatusRole::Slave
-                });
-                broker.lag_bytes = peer.map(|peer| if leads { 0 } else { peer.lag_bytes });
-                broker.in_sync = Some(peer.is_some_and(|peer| leads || peer.caught_up()));
+                };
+
+                broker.role = raft_report(*pod).is_some().then_some(role);
+                broker.lag_bytes = peer.map(|peer| if is_leader { 0 } else { peer.lag_bytes });
+                broker.in_sync = Some(peer.is_some_and(|peer| is_leader || peer.caught_up()));
                 broker.voter = Some(peer.is_some_and(|peer| peer.voter));
-                if leads {
+                if is_leader {
                     self.master = Some(broker.pod.clone());
                 }
             }
             self.brokers.push(broker);
         }
-        let Some(leader) = leader else { return };
-        let ids = |wanted: &dyn Fn(&super::ObservedRaftPeer) -> bool| -> Vec<String> {
-            leader
-                .peers
-                .iter()
-                .filter(|peer| wanted(peer))
-                .map(|peer| peer.id.clone())
-                .collect()
+
+        self.elected = leader.map(ObservedRaftGroup::from_leader);
+    }
+}
+
+/// Returns the report of a pod that runs as a member of a dledger group.
+fn raft_report(pod: Option<&ObservedPod>) -> Option<&ObservedRaftMember> {
+    match &pod?.server.as_ref()?.replication {
+        ReplicationStatus::Member(member) => Some(member),
+        _ => None,
+    }
+}
+
+impl ObservedReplica {
+    /// Sets the lag and the sync state of a broker with a fixed role. `master_end` and `slaves`
+    /// come from the report of its master.
+    fn compare_with_fixed_master(
+        &mut self,
+        pod: Option<&ObservedPod>,
+        master_end: i64,
+        slaves: &[ObservedSlave],
+    ) {
+        if self.role == Some(BrokerStatusRole::Master) {
+            self.lag_bytes = Some(0);
+            self.in_sync = Some(true);
+            return;
+        }
+
+        let server = pod.and_then(|pod| pod.server.as_ref());
+        if let Some(ReplicationStatus::Slave { end }) = server.map(|server| &server.replication) {
+            self.lag_bytes = Some((master_end - end).max(0));
+        }
+        let has_caught_up = self.lag_bytes.is_some_and(|lag| lag <= MAX_LAG_BYTES);
+
+        // A master that does not list this slave may see it under the address of a proxy. The
+        // slave's own readiness decides in that case.
+        let ip = pod.and_then(|pod| pod.ip.as_deref());
+        let follows = match slaves.iter().find(|slave| Some(slave.ip.as_str()) == ip) {
+            Some(slave) => slave.in_sync,
+            None => pod.is_some_and(|pod| pod.ready),
         };
-        self.elected = Some(ObservedRaftGroup {
-            members: ids(&|_| true),
-            voters: ids(&|peer| peer.voter),
-            active: ids(&|peer| peer.voter && (peer.id == leader.id || peer.caught_up())),
-            leader_id: leader.id.clone(),
-            term: leader.term,
+        self.in_sync = Some(has_caught_up && follows);
+    }
+
+    /// Sets the role, the lag and the sync state of a broker with failover. `status` is the
+    /// broker's own report, if it responds.
+    fn compare_with_elected_master(
+        &mut self,
+        status: Option<&ReplicaFailoverStatus>,
+        master: &ReplicaFailoverStatus,
+        state: &ControllerBrokerGroupState,
+    ) {
+        let Some(status) = status else {
+            self.in_sync = Some(false);
+            return;
+        };
+
+        let report = &status.report;
+        let is_master = report.id == master.report.id;
+        let follows = state.in_sync.contains(&report.id)
+            && report.activity == ReplicaActivityInEpoch::Following
+            && report.is_trusted
+            && report.seen_epoch == state.epoch;
+        let lag = master
+            .report
+            .max_phy_offset
+            .saturating_sub(report.max_phy_offset);
+
+        self.role = Some(if is_master {
+            BrokerStatusRole::Master
+        } else {
+            BrokerStatusRole::Slave
         });
+        self.lag_bytes = lag.try_into().ok();
+        self.in_sync = Some(is_master || follows);
     }
 }

@@ -6,7 +6,7 @@ use crate::build::DesiredKubeObjects;
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
 
-/// Keeps the size of each group, because a change of it needs running brokers.
+/// Keeps the current size of each group, because resizing needs running brokers.
 pub(super) fn keep_sizes(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) {
     for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
@@ -16,7 +16,7 @@ pub(super) fn keep_sizes(cluster: &mut ValidatedClusterSpec, observed: &Observed
     }
 }
 
-/// Lets every StatefulSet stop its pods. Its record keeps their number.
+/// Scales every StatefulSet to zero. The records keep the number of pods.
 pub(super) fn stop_all(objects: &mut DesiredKubeObjects) {
     for set in &mut objects.stateful_sets {
         set.spec.get_or_insert_default().replicas = Some(0);

@@ -1,8 +1,9 @@
-//! Proves a new image before any StatefulSet gets it: a pod of its own pulls and runs it.
+//! Checks a new image before any StatefulSet gets it: a separate pod pulls and runs the image.
 //!
-//! Until all such pods have ended well, the StatefulSets keep their recorded templates, or only
-//! their images if they have no pods. A new group gets the images of the others, and a cluster that
-//! is applied again those of its volumes. So no pod gets the image, whyever it is created.
+//! Until all check pods have succeeded, the StatefulSets keep their recorded templates, or only
+//! their images if they have no pods. A new group gets the images of the other groups, and a
+//! recreated cluster gets the images recorded on its volumes. So no server pod gets an unchecked
+//! image, whatever causes its creation.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ use crate::validate::ValidatedClusterSpec;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObservedImageCheck {
     pub uid: String,
-    /// `None` while it is being started.
+    /// The result of the check, or `None` while the pod is starting.
     pub outcome: Option<Result<(), String>>,
 }
 
@@ -28,13 +29,13 @@ pub struct ObservedImageCheck {
 #[derive(Default)]
 pub(super) struct ImageCheckPlan {
     pub(super) pods: Vec<Pod>,
-    /// The settings that StatefulSets have for now.
+    /// The settings that StatefulSets keep until the checks have passed, by StatefulSet name.
     held: BTreeMap<String, AppliedPodSettings>,
     pub(super) waiting: Option<String>,
     pub(super) refusal: Option<RejectedSpecChange>,
 }
 
-/// Says that Kubernetes does not create the pod that could end a rollback.
+/// Returns the refusal to report when Kubernetes does not create the pod that could end a rollback.
 pub fn start_check_refused(pod: &Pod, why: &str) -> RejectedSpecChange {
     RejectedSpecChange {
         reason: RefusalReason::RolledBack,
@@ -45,111 +46,144 @@ pub fn start_check_refused(pod: &Pod, why: &str) -> RejectedSpecChange {
     }
 }
 
-/// Says that the pod of a check does not get as far as it should.
+/// Returns the refusal to report when the pod of an image check fails or cannot start.
 pub fn image_check_failed(pod: &Pod, why: &str) -> RejectedSpecChange {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let images = Vec::from_iter(containers.filter_map(|c| c.image.as_deref())).join(" and ");
     RejectedSpecChange {
         reason: RefusalReason::ImageCheckFailed,
         message: format!(
-            "no server gets {images}, because the pod {} cannot check it: {why}. Remedy: correct spec.image or imagePullSecrets; deleting that pod repeats the check, and spec.updates.skipImageCheck does without it",
+            "no server gets {images}, because the pod {} cannot check it: {why}. Remedy: correct spec.image or imagePullSecrets; deleting that pod repeats the check, and spec.updates.skipImageCheck skips it",
             pod.name_any()
         ),
     }
 }
 
-/// `is_good` tells the images that have worked before.
+/// Decides which image checks a change needs, and which StatefulSets have to wait for them.
+///
+/// `is_good` says whether an image has worked before. Such an image needs no check.
 pub(super) fn decide(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     is_good: impl Fn(&str) -> bool,
 ) -> ImageCheckPlan {
     let mut plan = ImageCheckPlan::default();
-    let wanted = [
-        cluster.name_server.image.as_str(),
-        &cluster.broker.image,
-        &cluster.broker.tools_image,
-    ];
-    let needs_tools = cluster.broker.backup.is_some() || cluster.broker.restore.is_some();
-    let name_servers = names::name_server(&cluster.name);
-    let is_current = |(name, record): (&String, &StatefulSetRecord)| {
-        let applied = &record.applied;
-        applied
-            .image()
-            .into_iter()
-            .chain([&*applied.tools_image])
-            .all(|own| wanted.contains(&own))
-            && (!needs_tools || *name == name_servers || applied.has_tools())
-    };
-    let has_records = observed.records.contains_key(&name_servers) && observed.records.len() > 1;
-    if cluster.skip_image_check || has_records && observed.records.iter().all(is_current) {
+    if cluster.skip_image_check || has_desired_images(cluster, observed) {
         return plan;
     }
-    // One pod for the name servers, and one for each placement of brokers.
-    let mut pods = Vec::new();
-    let mut objects = build_effective(cluster, observed).0;
+
+    // There is one check pod for the name servers, and one for each placement of brokers.
+    let mut check_pods = Vec::new();
+    let (mut objects, _) = build_effective(cluster, observed);
     for set in objects.stateful_sets {
         let name = set.name_any();
-        let Some(new) = objects.records.remove(&name).map(|record| record.applied) else {
+        let Some(new_settings) = objects.records.remove(&name).map(|record| record.applied) else {
             continue;
         };
-        let own = observed.records.get(&name);
-        let version = own.map(|own| own.applied.version());
-        let Some(version) = version.or_else(|| observed.inherited_version(cluster, &name)) else {
+        let Some(old_settings) = settings_to_hold(cluster, observed, &name, &new_settings) else {
             continue;
         };
-        // Without pods, the rest of the change needs no restart now, and has no steps.
-        let has_pods = observed
-            .pods
-            .iter()
-            .any(|pod| names::is_pod_of(&pod.name, &name));
-        let old = match own.filter(|_| has_pods) {
-            Some(own) => own.applied.clone(),
-            None => new.clone().with_images_of(&version),
-        };
-        let images = [
-            new.image().zip(old.image()),
-            new.has_tools()
-                .then_some((&*new.tools_image, &*old.tools_image)),
-        ];
-        if new.has_tools() && !old.has_tools()
-            || images
-                .into_iter()
-                .flatten()
-                .any(|(new, old)| new != old && !is_good(new))
-        {
+
+        if needs_check(&old_settings, &new_settings, &is_good) {
             let pod = image_check_pod(cluster, &set);
-            if !pods.contains(&pod) {
-                pods.push(pod);
+            if !check_pods.contains(&pod) {
+                check_pods.push(pod);
             }
-            plan.held.insert(name, old);
+            plan.held.insert(name, old_settings);
         }
     }
+
+    // A hibernated cluster runs no check pods, so it keeps its old images.
     if cluster.hibernated {
         return plan;
     }
-    plan.pods = pods;
-    for pod in &plan.pods {
+
+    for pod in &check_pods {
         let check = observed.image_checks.get(&pod.name_any());
         match check.and_then(|check| check.outcome.as_ref()) {
             Some(Ok(())) => continue,
-            Some(Err(why)) => drop(
+            Some(Err(why)) => {
                 plan.refusal
-                    .get_or_insert_with(|| image_check_failed(pod, why)),
-            ),
+                    .get_or_insert_with(|| image_check_failed(pod, why));
+            }
             None => {}
         }
         let waiting = format!("the pod {} checks the new image", pod.name_any());
         plan.waiting.get_or_insert(waiting);
     }
+    plan.pods = check_pods;
+
+    // The StatefulSets get their new images together, once every check has passed.
     if plan.waiting.is_none() {
         plan.held.clear();
     }
     plan
 }
 
+/// Whether the records show that the name servers and all brokers already have the images of the
+/// spec.
+fn has_desired_images(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> bool {
+    let desired_images = [
+        cluster.name_server.image.as_str(),
+        &cluster.broker.image,
+        &cluster.broker.tools_image,
+    ];
+    let needs_tools = cluster.broker.backup.is_some() || cluster.broker.restore.is_some();
+    let name_servers = names::name_server(&cluster.name);
+
+    let is_current = |(name, record): (&String, &StatefulSetRecord)| {
+        let applied = &record.applied;
+        let mut images = applied.image().into_iter().chain([&*applied.tools_image]);
+        let lacks_tools = needs_tools && *name != name_servers && !applied.has_tools();
+        images.all(|image| desired_images.contains(&image)) && !lacks_tools
+    };
+    let has_records = observed.records.contains_key(&name_servers) && observed.records.len() > 1;
+    has_records && observed.records.iter().all(is_current)
+}
+
+/// Returns the settings that a StatefulSet keeps while its new images are checked, or `None` if
+/// there are no earlier images to keep.
+fn settings_to_hold(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    stateful_set: &str,
+    new_settings: &AppliedPodSettings,
+) -> Option<AppliedPodSettings> {
+    let has_pods = observed
+        .pods
+        .iter()
+        .any(|pod| names::is_pod_of(&pod.name, stateful_set));
+    let old_version = match observed.records.get(stateful_set) {
+        Some(record) if has_pods => return Some(record.applied.clone()),
+        Some(record) => record.applied.version(),
+        None => observed.inherited_version(cluster, stateful_set)?,
+    };
+
+    // Without pods, the rest of the change causes no restart, so only the images are held back.
+    Some(new_settings.clone().with_images_of(&old_version))
+}
+
+/// Whether the change from `old` to `new` adds the tools, or an image that has not worked before.
+fn needs_check(
+    old: &AppliedPodSettings,
+    new: &AppliedPodSettings,
+    is_good: impl Fn(&str) -> bool,
+) -> bool {
+    let is_unproven =
+        |old_image: &str, new_image: &str| new_image != old_image && !is_good(new_image);
+
+    let has_unproven_server = old
+        .image()
+        .zip(new.image())
+        .is_some_and(|(old_image, new_image)| is_unproven(old_image, new_image));
+    let has_unproven_tools =
+        new.has_tools() && (!old.has_tools() || is_unproven(&old.tools_image, &new.tools_image));
+    has_unproven_server || has_unproven_tools
+}
+
 impl ImageCheckPlan {
-    /// Lets the StatefulSets keep their templates, and their records what these were made from.
+    /// Gives the StatefulSets that wait for a check their held templates back, and makes their
+    /// records match those templates.
     pub(super) fn hold_templates(
         &self,
         observed: &ObservedCluster,
@@ -160,12 +194,15 @@ impl ImageCheckPlan {
             if let Some((held, record)) = self.held.get(&name).zip(objects.records.get_mut(&name)) {
                 set.spec.get_or_insert_default().template = held.template.clone();
                 record.applied = held.clone();
-                // The change may be reverted, and then the update has to wait as before.
-                let unchanged = observed
+
+                // The user may revert the change, and a pending operator update then has to wait as
+                // before.
+                let unchanged_record = observed
                     .records
                     .get(&name)
-                    .filter(|own| own.applied == *held);
-                record.pending_update = unchanged.and_then(|own| own.pending_update.clone());
+                    .filter(|live_record| live_record.applied == *held);
+                record.pending_update =
+                    unchanged_record.and_then(|live_record| live_record.pending_update.clone());
             }
         }
     }

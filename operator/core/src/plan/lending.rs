@@ -1,19 +1,21 @@
-//! Lends the Service of a broker that is away to the other brokers of its group, if their master is
-//! elected. Stock clients keep an address for up to 30 s, and every member forwards to the master.
+//! Lends the Service of a broker that is down to the other brokers of its group, if the group
+//! elects its master. This helps because stock clients keep an address for up to 30 s, and every
+//! member forwards requests to the master.
 //!
 //! A lent Service selects all ready pods of the group. So it stays usable without the operator,
-//! whichever of them fails or returns next. Only while Kubernetes still takes a pod for ready that
-//! does not answer, its Service selects the master alone.
+//! whichever pod fails or returns next. The exception is a pod that does not respond while
+//! Kubernetes still considers it ready: its Service selects only the master.
 //!
-//! A connection stays with the pod that it has reached, also when the Service is given back.
-//! Invariant: brokers and the observer reach members at the IPs of their pods, so they never take
-//! one member for another.
+//! A connection stays with the pod that it has reached, even after the Service is given back.
+//!
+//! Invariant: brokers and the observer reach members at their pod IPs, so they never mistake one
+//! member for another.
 
 use protocol::controller::ReplicaId;
 
 use super::group::ObservedBrokerGroup;
 use super::{ObservedCluster, ObservedPod, ReconcilePlan, ReplicationStatus};
-use crate::build::LABEL_POD_NAME;
+use crate::build::{DesiredKubeObjects, LABEL_POD_NAME};
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
 
@@ -22,12 +24,14 @@ fn lending_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> impl Iterator<Item = ObservedBrokerGroup> {
-    // Until they restart for failover, pods reach each other through their Services.
+    // Until they restart for failover, brokers reach each other through their Services, which
+    // therefore must not be lent.
     let uses_pod_ips = |group: &ObservedBrokerGroup| {
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
         pods.filter_map(|pod| pod.server.as_ref())
             .all(|server| server.uses_pod_ip)
     };
+
     cluster
         .broker
         .groups
@@ -38,7 +42,8 @@ fn lending_groups(
         .filter(uses_pod_ips)
 }
 
-/// The pod's machine may be lost. Kubernetes needs about 40 s to notice that.
+/// Whether a pod does not respond although Kubernetes considers it ready. Its node may be lost,
+/// which Kubernetes needs about 40 s to notice.
 fn is_silent(pod: &ObservedPod) -> bool {
     pod.ready && !pod.terminating && pod.server.is_none()
 }
@@ -46,45 +51,74 @@ fn is_silent(pod: &ObservedPod) -> bool {
 /// Changes the selectors of the Services in a plan. Local clusters have no Services to lend.
 pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
     let restarts = Vec::from_iter(plan.restarts().iter().map(|restart| restart.pod.clone()));
-    let running = |name: &str| {
-        let pod = observed.pod(name).filter(|pod| !pod.terminating);
-        pod.filter(|pod| pod.server.is_some() && !restarts.contains(&pod.name))
+    let serving_pod = |name: &str| {
+        observed
+            .pod(name)
+            .filter(|pod| !pod.terminating && pod.server.is_some() && !restarts.contains(&pod.name))
     };
+
     for group in lending_groups(&plan.cluster, observed) {
         let pods = || group.brokers.iter().map(|broker| &broker.pod);
-        if !pods().any(|name| running(name).is_some_and(|pod| pod.ready)) {
+        if !pods().any(|name| serving_pod(name).is_some_and(|pod| pod.ready)) {
             continue;
         }
-        for away in pods().filter(|name| running(name).is_none()) {
-            let only = match (observed.pod(away).is_some_and(is_silent), &group.master) {
-                (true, None) => continue,
-                (true, Some(master)) => Some(master),
-                (false, _) => None,
+
+        for absent_pod in pods().filter(|name| serving_pod(name).is_none()) {
+            // A silent pod is still among the ready pods, so its Services must select the master.
+            let target = if observed.pod(absent_pod).is_some_and(is_silent) {
+                let Some(master) = &group.master else {
+                    continue;
+                };
+                Some(master.as_str())
+            } else {
+                None
             };
-            let listeners = plan.cluster.listeners.iter();
-            let own = listeners.map(|listener| names::listener_service(away, &listener.name));
-            let own = Vec::from_iter(own.chain([away.clone()]).map(Some));
-            let services = plan.objects.services.iter_mut();
-            let services = services.filter(|service| own.contains(&service.metadata.name));
-            for spec in services.filter_map(|service| service.spec.as_mut()) {
-                let selector = spec.selector.get_or_insert_default();
-                if let Some(master) = only {
-                    selector.insert(LABEL_POD_NAME.to_owned(), master.clone());
-                } else {
-                    selector.remove(LABEL_POD_NAME);
-                    spec.publish_not_ready_addresses = None;
-                }
-            }
+            redirect_services(&plan.cluster, &mut plan.objects, absent_pod, target);
         }
     }
 }
 
-/// What to watch in one group until the next reconcile. No object changes when a machine is lost,
-/// so only the members can tell of their election in time.
+/// Points all Services of `pod` at the pod `target`, or at all ready pods of its group if there is
+/// no target.
+fn redirect_services(
+    cluster: &ValidatedClusterSpec,
+    objects: &mut DesiredKubeObjects,
+    pod: &str,
+    target: Option<&str>,
+) {
+    let mut service_names = vec![pod.to_owned()];
+    for listener in &cluster.listeners {
+        service_names.push(names::listener_service(pod, &listener.name));
+    }
+
+    let specs = objects
+        .services
+        .iter_mut()
+        .filter(|service| {
+            service
+                .metadata
+                .name
+                .as_ref()
+                .is_some_and(|name| service_names.contains(name))
+        })
+        .filter_map(|service| service.spec.as_mut());
+    for spec in specs {
+        let selector = spec.selector.get_or_insert_default();
+        if let Some(target) = target {
+            selector.insert(LABEL_POD_NAME.to_owned(), target.to_owned());
+        } else {
+            selector.remove(LABEL_POD_NAME);
+            spec.publish_not_ready_addresses = None;
+        }
+    }
+}
+
+/// The brokers of one group to poll for an election until the next reconcile. No Kubernetes object
+/// changes when a node is lost, so only the members can report an election in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectionWatch {
     pub candidates: Vec<ElectionCandidate>,
-    /// The Services that the one which does gets at once.
+    /// The Services to point at the winner of the election.
     pub services: Vec<String>,
 }
 
@@ -93,11 +127,11 @@ pub struct ElectionWatch {
 pub struct ElectionCandidate {
     pub pod: String,
     pub ip: String,
-    /// Who must answer at this IP, which another pod may get at any time.
+    /// The member that must respond at `ip`. Another pod may get that IP at any time.
     pub identity: MemberIdentity,
 }
 
-/// How a member of a group that elects its master names itself.
+/// How a member identifies itself, in a group that elects its master.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberIdentity {
     /// `dLegerGroup` and `dLegerSelfId`.
@@ -110,6 +144,7 @@ pub enum MemberIdentity {
     },
 }
 
+/// Returns a broker as a candidate of an election, if it has an IP and reports its identity.
 fn candidate(
     cluster: &ValidatedClusterSpec,
     group: &ObservedBrokerGroup,
@@ -127,6 +162,7 @@ fn candidate(
         },
         _ => return None,
     };
+
     Some(ElectionCandidate {
         pod: pod.name.clone(),
         ip: pod.ip.clone()?,
@@ -134,21 +170,26 @@ fn candidate(
     })
 }
 
-/// The watches of all groups.
+/// Returns a watch for each group that has both candidates and Services to point at the winner.
 pub fn election_watches(plan: &ReconcilePlan, observed: &ObservedCluster) -> Vec<ElectionWatch> {
-    let watch = |group: ObservedBrokerGroup| {
+    let watch_of = |group: ObservedBrokerGroup| {
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
-        let (lent, others): (Vec<_>, Vec<_>) =
+        let (replaceable_pods, other_pods): (Vec<_>, Vec<_>) =
             pods.partition(|pod| is_silent(pod) || group.master.as_ref() == Some(&pod.name));
-        let candidates = others
+        let candidates = other_pods
             .into_iter()
             .filter_map(|pod| candidate(&plan.cluster, &group, pod));
+
         let watch = ElectionWatch {
             candidates: candidates.collect(),
-            services: lent.into_iter().map(|pod| pod.name.clone()).collect(),
+            services: replaceable_pods
+                .into_iter()
+                .map(|pod| pod.name.clone())
+                .collect(),
         };
         (!watch.candidates.is_empty() && !watch.services.is_empty()).then_some(watch)
     };
+
     let groups = lending_groups(&plan.cluster, observed);
-    groups.filter_map(watch).collect()
+    groups.filter_map(watch_of).collect()
 }

@@ -1,19 +1,20 @@
 //! Takes broker groups over from running masters of Apache RocketMQ (`docs/migration.md`).
 //!
-//! All brokers of a group begin as slaves of the old master, the source. When the user names the
-//! group in `takeOver`, keys are set in the running source:
+//! All brokers of a group begin as slaves of the old master, which is called the source. When the
+//! user lists the group in `takeOver`, the operator sets keys in the running source:
 //!
-//! 1. `brokerPermission=4` takes it out of the routes of producers, which get time to notice that.
-//! 2. `brokerRole=SLAVE` makes its store refuse every message. Its log cannot grow any more.
+//! 1. `brokerPermission=4` takes the source out of the producers' routes. The producers then get
+//!    time to notice that.
+//! 2. `brokerRole=SLAVE` makes its store reject every message, so its log cannot grow any more.
 //! 3. When the first broker has this log, the topics and the offsets, the source gets the id
 //!    [`RETIRED_ID`]. Then the first broker restarts as master.
 //!
-//! A copy that has deleted its oldest files is never complete again. Its group does not take over,
-//! and a takeover that has begun is called off.
+//! A replica that has deleted its oldest files can never become complete again. Its group does not
+//! take over, and a takeover that has begun is cancelled.
 //!
 //! Invariant: the group never has two brokers that accept messages, and the new master has every
-//! message of the old one. The group's record has the source's keys before any of
-//! them is changed; all other progress is read from the source.
+//! message of the old one. The original values of the source's keys are saved in the group's record
+//! before any of them is changed. All other progress is read from the source.
 
 use std::collections::BTreeMap;
 
@@ -28,13 +29,16 @@ use crate::build::{ANNOTATION_REBUILD, PERM_READ_ONLY, PERMISSION};
 use crate::names;
 use crate::validate::{MigrationStage, ValidatedClusterSpec};
 
-/// `brokerId` of a source that has handed over. No slave of either cluster is likely to have it.
+/// The `brokerId` of a source that has handed over. No slave of either cluster is likely to have
+/// this id.
 pub const RETIRED_ID: i64 = 99;
-/// The keys that the operator changes in a source, and sets back if the takeover is called off.
+/// The keys that the operator changes in a source, and restores if the takeover is cancelled.
 pub const SOURCE_KEYS: [&str; 3] = [ID, ROLE, PERMISSION];
-/// Set in a source before it is closed. Producers leave it, and consumers go on reading from it when
-/// it is a slave. Since 5.3.2, its timer would otherwise drop the messages that it cannot append
-/// (`TimerMessageStore.TimerDequeuePutMessageService`).
+/// The keys that are set in a source before it is closed.
+///
+/// The first makes producers leave the source, and the second lets consumers keep reading from it
+/// once it is a slave. Without the third, its timer (since 5.3.2) would drop the messages that it
+/// cannot append (`TimerMessageStore.TimerDequeuePutMessageService`).
 const DRAIN_KEYS: [(&str, &str); 3] = [
     (PERMISSION, PERM_READ_ONLY),
     ("slaveReadEnable", "true"),
@@ -43,13 +47,13 @@ const DRAIN_KEYS: [(&str, &str); 3] = [
 const ID: &str = "brokerId";
 const ROLE: &str = "brokerRole";
 const SLAVE: &str = "SLAVE";
-/// Clients ask for routes every 30 s.
+/// How long producers get by default to leave a source. Clients refresh their routes every 30 s.
 const DEFAULT_DRAIN_SECONDS: i64 = 35;
 
 /// The Apache broker that is, or was, the master of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedSourceBroker {
-    /// `host:port`
+    /// Its address, as `host:port`.
     pub address: String,
     /// The values of [`SOURCE_KEYS`].
     pub keys: BTreeMap<String, String>,
@@ -57,14 +61,15 @@ pub struct ObservedSourceBroker {
     pub start: i64,
     /// The end of its log, read after the keys.
     pub end: i64,
-    /// Whether the group's first broker has its topics and consumer offsets, or what it lacks.
-    /// They are compared only while the source [is closed](Self::is_closed).
+    /// The result of comparing its topics and consumer offsets with those of the group's first
+    /// broker. The error says what that broker lacks. The comparison is made only while the source
+    /// [is closed](Self::is_closed).
     pub metadata: Option<Result<(), String>>,
 }
 
 impl ObservedSourceBroker {
     fn has(&self, key: &str, value: &str) -> bool {
-        self.keys.get(key).is_some_and(|own| own == value)
+        self.keys.get(key).is_some_and(|current| current == value)
     }
 
     /// Whether its store refuses messages.
@@ -81,12 +86,12 @@ impl ObservedSourceBroker {
 /// Keys to set in a running source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceConfigUpdate {
-    /// `host:port`
+    /// The address of the source, as `host:port`.
     pub address: String,
     pub changes: BTreeMap<String, String>,
 }
 
-/// What to do now so that the cluster moves in.
+/// The migration steps to take now, and the status of each group.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MigrationPlan {
     pub updates: Vec<SourceConfigUpdate>,
@@ -96,28 +101,31 @@ pub struct MigrationPlan {
 }
 
 impl MigrationPlan {
-    /// No takeover goes on or is asked for.
+    /// Whether no takeover is in progress or requested.
     pub fn is_converged(&self) -> bool {
         self.waiting.is_none()
     }
 }
 
-/// The stage of a group that exists. Its file is applied before its record.
+/// Returns the migration stage of an existing group. The config file of its first broker takes
+/// precedence, because files are applied before the record.
 fn recorded_stage(cluster: &str, observed: &ObservedCluster, group: i32) -> Option<MigrationStage> {
     let set = names::broker_group(cluster, group);
-    let recorded = observed
+    let stage_in_record = observed
         .records
         .get(&set)
         .and_then(|r| r.migration_stage.clone());
     match file_value(observed, &set, 0, ROLE) {
-        Some(SLAVE) => Some(recorded.unwrap_or_default()),
+        Some(SLAVE) => Some(stage_in_record.unwrap_or_default()),
         Some(_) => Some(MigrationStage::TakenOver),
-        None => recorded,
+        None => stage_in_record,
     }
 }
 
-/// Stores in `cluster` how far each group has come. Refuses a spec without the migration while a
-/// group has not taken over: its first broker would become a second master, with a part of the log.
+/// Stores the recorded migration stage of each group in `cluster`.
+///
+/// Refuses a spec without the migration while a group has not taken over: its first broker would
+/// become a second master, with only a part of the log.
 pub fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -131,6 +139,7 @@ pub fn recall(
         migration.stages = stages.collect();
         return None;
     }
+
     let (group, _) = stages.find(|(_, stage)| *stage != MigrationStage::TakenOver)?;
     Some(RejectedSpecChange {
         reason: RefusalReason::MigrationNotFinished,
@@ -141,18 +150,19 @@ pub fn recall(
     })
 }
 
-/// Takes the next step of each group, and stores its stage in `cluster`. Unless `acts`, it only
-/// reports.
+/// Takes the next migration step of each group, and stores the new stages in `cluster`. If
+/// `may_act` is false, it only reports the status.
 pub(super) fn advance(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
-    acts: bool,
+    may_act: bool,
     refusals: &mut Vec<RejectedSpecChange>,
 ) -> MigrationPlan {
     let mut plan = MigrationPlan::default();
     let Some(mut migration) = cluster.broker.migration.clone() else {
         return plan;
     };
+
     for group in cluster.broker.group_numbers() {
         let planner = GroupMigrationPlanner {
             cluster,
@@ -162,9 +172,10 @@ pub(super) fn advance(
             name: cluster.broker.name(group),
             pod: names::broker_pod(&cluster.name, group, 0),
         };
-        let next = planner.next(migration.stages.get(&group).cloned().unwrap_or_default());
+        let stage = migration.stages.get(&group).cloned().unwrap_or_default();
+        let decision = planner.decide(stage);
         debug_assert!(
-            next.stage != MigrationStage::TakenOver
+            decision.stage != MigrationStage::TakenOver
                 || !cluster.broker.follows_source(group)
                 || observed.source(group).is_ok_and(|source| {
                     let end = observed.slave_end(&planner.pod);
@@ -172,58 +183,65 @@ pub(super) fn advance(
                 }),
             "group {group} takes over from a master that is open or has more messages"
         );
-        refusals.extend(planner.second_master());
-        refusals.extend(planner.incomplete_copy());
-        // A group stays in this stage only until the user removes its entry.
-        if next.stage == MigrationStage::Created && next.waits {
+
+        refusals.extend(planner.reject_second_master());
+        refusals.extend(planner.reject_incomplete_copy());
+        // A `takeOver` entry that is older than its group keeps the group in this stage until the
+        // user removes the entry.
+        if decision.stage == MigrationStage::Created && decision.waits {
             refusals.push(RejectedSpecChange {
                 reason: RefusalReason::TakeoverRefused,
-                message: format!("{}: {}", planner.name, next.message),
+                message: format!("{}: {}", planner.name, decision.message),
             });
         }
-        if acts && next.waits {
+
+        if may_act && decision.waits {
             plan.waiting
-                .get_or_insert_with(|| format!("{}: {}", planner.name, next.message));
+                .get_or_insert_with(|| format!("{}: {}", planner.name, decision.message));
         }
         plan.rows.push(MigrationStatus {
             name: planner.name,
-            step: next.step,
-            message: next.message,
+            step: decision.step,
+            message: decision.message,
         });
-        if acts {
-            plan.updates.extend(next.update);
-            migration.stages.insert(group, next.stage);
-            // The next group sees that this one has begun.
+
+        if may_act {
+            plan.updates.extend(decision.update);
+            migration.stages.insert(group, decision.stage);
+            // Store the stage at once, so that the next group sees that this takeover has begun.
             cluster.broker.migration = Some(migration.clone());
         }
     }
     plan
 }
 
-/// The restart of a first broker that has taken over, and still runs as a slave. The other slaves
-/// have no master until then, so it cannot wait for its turn in a rolling restart.
+/// Returns the restart of a first broker that has taken over but still runs as a slave. The other
+/// slaves have no master until it restarts, so it cannot wait for its turn in a rolling restart.
 pub(super) fn promotion(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     outdated: &[OutdatedPod],
 ) -> Option<PodRestart> {
     cluster.broker.migration.as_ref()?;
-    let mut taken_over = cluster
+
+    let mut taken_over_groups = cluster
         .broker
         .groups
         .keys()
         .copied()
         .filter(|g| !cluster.broker.follows_source(*g));
-    taken_over.find_map(|group| {
+    taken_over_groups.find_map(|group| {
         let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
         let is_slave = matches!(
             pod.server.as_ref()?.replication,
             ReplicationStatus::Slave { .. }
         );
+
         let stateful_set = names::broker_group(&cluster.name, group);
         let revision = target_revision(observed.stateful_set(&stateful_set))?;
         let gate = SafetyGate::new(cluster, observed);
         gate.check(GatedStep::StopPods(&stateful_set)).ok()?;
+
         (is_slave && outdated.iter().any(|old| old.pod == pod.name)).then(|| PodRestart {
             pod: pod.name.clone(),
             evict: false,
@@ -235,17 +253,18 @@ pub(super) fn promotion(
     })
 }
 
-/// The decision about one group.
+/// The next migration step of one group.
 struct GroupMigrationStep {
     stage: MigrationStage,
     update: Option<SourceConfigUpdate>,
     step: MigrationStep,
     message: String,
-    /// The group is not as the spec asks.
+    /// Whether the group has yet to reach the stage that the spec asks for.
     waits: bool,
 }
 
 impl GroupMigrationStep {
+    /// Returns a step that reports a takeover in progress, and changes nothing in the source.
     fn taking_over(stage: MigrationStage, message: impl Into<String>) -> Self {
         Self {
             stage,
@@ -256,7 +275,8 @@ impl GroupMigrationStep {
         }
     }
 
-    fn setting<K: ToString, V: ToString>(
+    /// Adds an update that sets these keys in the source.
+    fn with_source_update<K: ToString, V: ToString>(
         self,
         source: &ObservedSourceBroker,
         keys: impl IntoIterator<Item = (K, V)>,
@@ -275,13 +295,15 @@ impl GroupMigrationStep {
     }
 }
 
+/// Decides the next migration step of one group.
 struct GroupMigrationPlanner<'a> {
     cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
     spec: &'a MigrationSpec,
     group: i32,
+    /// The `brokerName` of the group.
     name: String,
-    /// The first broker.
+    /// The pod of the group's first broker.
     pod: String,
 }
 
@@ -291,25 +313,13 @@ impl GroupMigrationPlanner<'_> {
         passed.map_err(|blocker| blocker.why)
     }
 
-    fn next(&self, stage: MigrationStage) -> GroupMigrationStep {
-        let is_wanted = self.spec.take_over.contains(&self.name);
-        match (&stage, self.observed.source(self.group)) {
-            (MigrationStage::TakenOver, _) if !self.observed.runs_master(&self.pod) => {
-                GroupMigrationStep::taking_over(stage, format!("{} starts as master", self.pod))
-            }
-            (MigrationStage::TakenOver, _) => GroupMigrationStep {
-                step: MigrationStep::TakenOver,
-                waits: false,
-                ..GroupMigrationStep::taking_over(
-                    stage,
-                    format!(
-                        "{} is the master: stop the old brokers of this group",
-                        self.pod
-                    ),
-                )
-            },
-            (MigrationStage::Created, source) if is_wanted => {
-                let follows = self.follow(source, false);
+    /// Returns the next step of the group, which is currently in `stage`.
+    fn decide(&self, stage: MigrationStage) -> GroupMigrationStep {
+        let is_requested = self.spec.take_over.contains(&self.name);
+        let source = self.observed.source(self.group);
+
+        match &stage {
+            MigrationStage::Created if is_requested => {
                 let message = format!(
                     "the group is newer than its entry in spec.bootstrap.migration.takeOver: to take over from the old master, remove {} there and add it again",
                     self.name
@@ -318,43 +328,59 @@ impl GroupMigrationPlanner<'_> {
                     stage,
                     message,
                     waits: true,
-                    ..follows
+                    ..self.follow(source, false)
                 }
             }
-            (MigrationStage::Created | MigrationStage::Following, source) => {
-                self.follow(source, is_wanted)
+            MigrationStage::Created | MigrationStage::Following => {
+                self.follow(source, is_requested)
             }
-            (MigrationStage::Closing { .. }, Err(why)) => {
-                GroupMigrationStep::taking_over(stage, why)
-            }
-            (MigrationStage::Closing { since, before }, Ok(source))
-                if is_wanted && self.observed.keeps_log_start(self.group, source).is_ok() =>
-            {
-                self.close(source, *since, before)
-            }
-            (MigrationStage::Closing { before, .. }, Ok(source)) if source.keys == *before => {
-                GroupMigrationStep::taking_over(
+            MigrationStage::Closing { since, before } => match source {
+                Err(why) => GroupMigrationStep::taking_over(stage, why),
+                Ok(source)
+                    if is_requested
+                        && self.observed.keeps_log_start(self.group, source).is_ok() =>
+                {
+                    self.close(source, *since, before)
+                }
+                // Otherwise the takeover is cancelled, as soon as the source has its old keys back.
+                Ok(source) if source.keys == *before => GroupMigrationStep::taking_over(
                     MigrationStage::Following,
-                    "the takeover is called off",
-                )
+                    "the takeover is cancelled",
+                ),
+                Ok(source) => {
+                    GroupMigrationStep::taking_over(stage.clone(), "the old master is opened again")
+                        .with_source_update(source, before)
+                }
+            },
+            MigrationStage::TakenOver if !self.observed.runs_master(&self.pod) => {
+                GroupMigrationStep::taking_over(stage, format!("{} starts as master", self.pod))
             }
-            (MigrationStage::Closing { before, .. }, Ok(source)) => {
-                GroupMigrationStep::taking_over(stage.clone(), "the old master is opened again")
-                    .setting(source, before)
-            }
+            MigrationStage::TakenOver => GroupMigrationStep {
+                stage,
+                update: None,
+                step: MigrationStep::TakenOver,
+                message: format!(
+                    "{} is the master: stop the old brokers of this group",
+                    self.pod
+                ),
+                waits: false,
+            },
         }
     }
 
+    /// Returns the next step of a group that replicates from its source. The takeover begins if it
+    /// `is_requested`, the first broker has caught up, and the gate allows it.
     fn follow(
         &self,
         source: Result<&ObservedSourceBroker, String>,
-        is_wanted: bool,
+        is_requested: bool,
     ) -> GroupMigrationStep {
-        let stays = |step, message| GroupMigrationStep {
+        let keep_following = |step, message| GroupMigrationStep {
             step,
-            waits: is_wanted,
+            waits: is_requested,
             ..GroupMigrationStep::taking_over(MigrationStage::Following, message)
         };
+
         let followed_source = source.and_then(|source| {
             self.observed.keeps_log_start(self.group, source)?;
             self.observed.follows(&self.pod, source)?;
@@ -362,18 +388,20 @@ impl GroupMigrationPlanner<'_> {
         });
         let source = match followed_source {
             Ok(source) => source,
-            Err(why) => return stays(MigrationStep::Copying, why),
+            Err(why) => return keep_following(MigrationStep::Copying, why),
         };
-        if !is_wanted {
+
+        if !is_requested {
             let message = format!(
                 "{} follows {}; it takes over when spec.bootstrap.migration.takeOver names it",
                 self.pod, source.address
             );
-            return stays(MigrationStep::InSync, message);
+            return keep_following(MigrationStep::InSync, message);
         }
         if let Err(why) = self.check(GatedStep::CloseSource(self.group)) {
-            return stays(MigrationStep::InSync, why);
+            return keep_following(MigrationStep::InSync, why);
         }
+
         let stage = MigrationStage::Closing {
             since: self.observed.now.as_second(),
             before: source.keys.clone(),
@@ -381,6 +409,10 @@ impl GroupMigrationPlanner<'_> {
         GroupMigrationStep::taking_over(stage, "the takeover begins")
     }
 
+    /// Returns the next step of a takeover that has begun, as listed in the module's documentation.
+    ///
+    /// `since` is the start of the drain period, in seconds since 1970. `before` holds the original
+    /// values of the source's keys.
     fn close(
         &self,
         source: &ObservedSourceBroker,
@@ -395,39 +427,39 @@ impl GroupMigrationPlanner<'_> {
             };
             GroupMigrationStep::taking_over(stage, message)
         };
-        let default = if self.cluster.broker.groups.len() > 1 {
-            DEFAULT_DRAIN_SECONDS
-        } else {
-            0
-        };
+
+        // First take the source out of the producers' routes. The drain period starts with that.
         if !source.has(PERMISSION, PERM_READ_ONLY) {
-            return closing(now, "the old master leaves the routes of producers")
-                .setting(source, DRAIN_KEYS);
+            return closing(
+                now,
+                "the old master is being removed from the producers' routes",
+            )
+            .with_source_update(source, DRAIN_KEYS);
         }
+
+        // After the drain period, make its store reject messages.
         if !source.is_closed() {
-            if now - since
-                < self
-                    .spec
-                    .drain_period
-                    .map_or(default, DurationSpec::as_secs)
-            {
+            if now - since < self.drain_seconds() {
                 return closing(since, "producers move to other groups");
             }
             return match self.check(GatedStep::CloseSource(self.group)) {
-                // A user may have made it read-only, so that the first step was left out.
+                // The drain keys are set again, because the first step is skipped if a user has
+                // already made the source read-only.
                 Ok(()) => closing(since, "the old master stops taking messages")
-                    .setting(source, DRAIN_KEYS.into_iter().chain([(ROLE, SLAVE)])),
+                    .with_source_update(source, DRAIN_KEYS.into_iter().chain([(ROLE, SLAVE)])),
                 Err(why) => closing(since, &why),
             };
         }
+
+        // Finally retire the source, once the first broker has everything.
         match self.check(GatedStep::TakeOver(self.group)) {
             Err(why) => closing(since, &why),
             Ok(()) if source.is_retired() => GroupMigrationStep::taking_over(
                 MigrationStage::TakenOver,
                 format!("{} becomes the master", self.pod),
             ),
-            // A change of the permission makes it register at once.
-            Ok(()) => closing(since, "the old master becomes a slave").setting(
+            // Setting the permission makes the source register at once, with its new id.
+            Ok(()) => closing(since, "the old master becomes a slave").with_source_update(
                 source,
                 [
                     (ID, RETIRED_ID.to_string()),
@@ -437,8 +469,20 @@ impl GroupMigrationPlanner<'_> {
         }
     }
 
-    /// Waiting does not complete such a copy, so the user has to know of it before `takeOver`.
-    fn incomplete_copy(&self) -> Option<RejectedSpecChange> {
+    /// How long producers get to leave the source. By default they get no time if there is no other
+    /// group to move to.
+    fn drain_seconds(&self) -> i64 {
+        match self.spec.drain_period {
+            Some(period) => DurationSpec::as_secs(period),
+            None if self.cluster.broker.groups.len() > 1 => DEFAULT_DRAIN_SECONDS,
+            None => 0,
+        }
+    }
+
+    /// Returns a refusal if a replica lacks the oldest messages of the source, or is about to
+    /// delete them. Waiting cannot repair that, so the user has to learn of it before requesting
+    /// the takeover.
+    fn reject_incomplete_copy(&self) -> Option<RejectedSpecChange> {
         // After the takeover, retention applies as in any cluster.
         if !self.cluster.broker.follows_source(self.group) {
             return None;
@@ -452,10 +496,15 @@ impl GroupMigrationPlanner<'_> {
         })
     }
 
-    /// An old master that was started again with its former configuration.
-    fn second_master(&self) -> Option<RejectedSpecChange> {
+    /// Returns a refusal if the old master was started again with its former configuration after
+    /// the takeover.
+    fn reject_second_master(&self) -> Option<RejectedSpecChange> {
         let source = self.observed.source(self.group).ok()?;
-        (!self.cluster.broker.follows_source(self.group) && !source.is_closed()).then(|| RejectedSpecChange {
+        if self.cluster.broker.follows_source(self.group) || source.is_closed() {
+            return None;
+        }
+
+        Some(RejectedSpecChange {
             reason: RefusalReason::TwoMasters,
             message: format!(
                 "{} runs as a second master of {}: stop it at once. {} lacks the messages that it accepts",
@@ -491,13 +540,14 @@ fn has_lost_log(source: &ObservedSourceBroker, copy: &ObservedServerStatus) -> b
 impl ObservedCluster {
     /// The old master of a group, or why it is not known.
     pub(super) fn source(&self, group: i32) -> Result<&ObservedSourceBroker, String> {
-        let found = self
+        let source = self
             .sources
             .get(&group)
-            .ok_or("the old master was not asked")?;
-        found.as_ref().map_err(Clone::clone)
+            .ok_or("the old master has not been queried")?;
+        source.as_ref().map_err(Clone::clone)
     }
 
+    /// Whether this pod is ready and runs as a master with a fixed role.
     pub(super) fn runs_master(&self, pod: &str) -> bool {
         let pod = self.pod(pod).filter(|pod| pod.ready && !pod.terminating);
         pod.and_then(|pod| pod.server.as_ref())
@@ -513,8 +563,9 @@ impl ObservedCluster {
         }
     }
 
-    /// Whether the brokers of a group have the oldest messages of the source, and room to keep
-    /// them. Slaves count, too, because they may become the master later. The error has the remedy.
+    /// Checks that the brokers of a group have the oldest messages of the source, and room to keep
+    /// them. Slaves are checked too, because they may become the master later. The error includes
+    /// the remedy.
     pub(super) fn keeps_log_start(
         &self,
         group: i32,
@@ -527,6 +578,7 @@ impl ObservedCluster {
             if names::group_of(&pod.name) != Some(group) || is_ignored_slave {
                 continue;
             }
+
             match &pod.server {
                 Some(server) if server.log_start > source.start => {
                     if has_lost_log(source, server) {
@@ -557,8 +609,8 @@ impl ObservedCluster {
         }
     }
 
-    /// Whether the source has all that this broker of a following group has, and older messages,
-    /// too. Then the broker loses nothing with its volume.
+    /// Whether this broker still follows a source that has all of the broker's messages, and older
+    /// ones too. Such a broker loses nothing with its volume.
     pub(super) fn is_truncated_copy(&self, cluster: &ValidatedClusterSpec, pod: &str) -> bool {
         let group = names::group_of(pod).filter(|group| cluster.broker.follows_source(*group));
         let source = group.and_then(|group| self.source(group).ok());
@@ -569,21 +621,24 @@ impl ObservedCluster {
         })
     }
 
-    /// Whether this pod is connected to the source and close behind it. Nobody can connect to one
-    /// that has retired.
+    /// Checks that this pod is connected to the source and has almost caught up. The connection is
+    /// not required if the source has retired, because a retired source accepts none.
     pub(super) fn follows(&self, name: &str, source: &ObservedSourceBroker) -> Result<(), String> {
         let lag = source.end - self.slave_end(name)?;
         let pod = self.pod(name);
-        let message = pod.and_then(|pod| pod.server.as_ref()?.not_ready.as_deref());
+        let not_ready_reason = pod.and_then(|pod| pod.server.as_ref()?.not_ready.as_deref());
+
         if lag > super::MAX_LAG_BYTES {
             Err(format!("{name} has not caught up"))
-        } else if source.is_retired() || pod.is_some_and(|pod| pod.ready) && message.is_none() {
+        } else if source.is_retired()
+            || pod.is_some_and(|pod| pod.ready) && not_ready_reason.is_none()
+        {
             Ok(())
         } else {
             Err(format!(
                 "{name} does not follow {}: {}",
                 source.address,
-                message.unwrap_or("it is not ready")
+                not_ready_reason.unwrap_or("it is not ready")
             ))
         }
     }

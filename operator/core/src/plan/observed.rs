@@ -31,33 +31,34 @@ pub struct ObservedCluster {
     pub listeners: BTreeMap<String, ListenerAddresses>,
     /// StatefulSets of this cluster, including those that are no longer wanted.
     pub stateful_sets: Vec<StatefulSet>,
-    /// What the last plan has recorded, also about StatefulSets that somebody has deleted.
+    /// The records that the last plan has left, including those of StatefulSets that somebody has
+    /// deleted.
     pub records: StatefulSetRecords,
-    /// Where the controller of topics has placed the ordered ones. A group with an empty volume
-    /// lacks them for a moment.
+    /// The groups on which the topic controller has placed each ordered topic. A group with an
+    /// empty volume lacks these topics for a moment.
     pub topic_placements: TopicPlacements,
     pub pods: Vec<ObservedPod>,
     /// The pods that check images, by name.
     pub image_checks: BTreeMap<String, ObservedImageCheck>,
     /// The console, if its Deployment exists.
     pub console: Option<ObservedConsole>,
-    /// While the cluster moves in: the old master of each group, or why it is not known.
+    /// During a migration, the old master of each group, or the reason why it is not known.
     pub sources: BTreeMap<i32, Result<super::migration::ObservedSourceBroker, String>>,
     /// ClusterIP of the name servers' client Service.
     pub name_server_ip: Option<String>,
     /// ClusterIP of each broker's Service, by pod.
     pub broker_ips: BTreeMap<String, String>,
-    /// The existing volume claims by pod, also if the pod is not wanted.
+    /// The existing volume claims by pod name, including those of pods that should no longer exist.
     pub claims: BTreeMap<String, ObservedClaim>,
     /// Why the TLS Secret of the spec cannot be used, if no server has it yet.
     pub unusable_tls_secret: Option<String>,
     /// The configuration files in each ConfigMap.
     pub config_files: BTreeMap<String, BTreeMap<String, String>>,
-    /// It is the cluster's turn to take over what this version of the operator changes.
+    /// Whether it is the cluster's turn to receive the changes of this version of the operator.
     pub takes_update: bool,
-    /// A rolling restart goes on, as the status says.
+    /// Whether the status says that a rolling restart is in progress.
     pub rolls: bool,
-    /// The last event of Kubernetes about a pod that is not created or does not start, by pod.
+    /// The last Kubernetes event about each pod that is not created or does not start, by pod name.
     pub events: BTreeMap<String, String>,
 }
 
@@ -66,8 +67,8 @@ impl ObservedCluster {
         self.pods.iter().find(|pod| pod.name == name)
     }
 
-    /// The pods that a change has to reach. One that is ignored and does not end, as on a lost node,
-    /// is left out: its successor gets the settings of its time.
+    /// The pods that a change has to reach. An ignored pod that is stuck terminating, for example
+    /// on a lost node, is left out: its replacement gets the settings that are current by then.
     pub(super) fn staying_pods(&self) -> impl Iterator<Item = &ObservedPod> + Clone {
         self.pods
             .iter()
@@ -91,8 +92,8 @@ impl ObservedCluster {
         self.records.get(&names::broker_group(cluster, group))
     }
 
-    /// The version with which a StatefulSet without a record starts: that of another broker group,
-    /// or else the one on the kept volumes.
+    /// The version with which a StatefulSet without a record starts: the version of another broker
+    /// group, or else the version recorded on the retained claims.
     pub(super) fn inherited_version(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -100,24 +101,25 @@ impl ObservedCluster {
     ) -> Option<AppliedVersion> {
         let name_servers = names::name_server(&cluster.name);
         let is_broker = stateful_set != name_servers;
-        let other = self.records.iter().find(|(name, _)| **name != name_servers);
-        if let Some((_, other)) = other.filter(|_| is_broker) {
-            return Some(other.applied.version());
+        let other_group = self.records.iter().find(|(name, _)| **name != name_servers);
+        if is_broker && let Some((_, record)) = other_group {
+            return Some(record.applied.version());
         }
-        let [of_name_servers, of_brokers] = self.kept_claim_record()?.versions;
+
+        let [name_server_versions, broker_versions] = self.kept_claim_record()?.versions;
         Some(if is_broker {
-            of_brokers.for_spec(&cluster.asked.broker)
+            broker_versions.for_spec(&cluster.asked.broker)
         } else {
-            of_name_servers.for_spec(&cluster.asked.name_server)
+            name_server_versions.for_spec(&cluster.asked.name_server)
         })
     }
 
-    /// What any kept claim says about the whole cluster.
+    /// The record of any retained claim. Use it only for facts about the whole cluster.
     pub(super) fn kept_claim_record(&self) -> Option<ClaimRecord> {
         self.claims.values().find_map(ObservedClaim::kept_record)
     }
 
-    /// What the kept claims of a broker group say, if the group has no record.
+    /// The record on the retained claims of a broker group, if the group has no record of its own.
     pub(super) fn claim_record(&self, stateful_set: &str) -> Option<ClaimRecord> {
         if self.records.contains_key(stateful_set) {
             return None;
@@ -126,30 +128,36 @@ impl ObservedCluster {
             .find_map(|(_, claim)| claim.kept_record())
     }
 
-    /// The recorded number of pods of a StatefulSet, whatever it was scaled to since.
+    /// The recorded number of pods of a StatefulSet, even if somebody has scaled it since.
     fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
         Some(self.records.get(stateful_set)?.replicas)
     }
 
-    /// The same, or what its pods and claims need if the record is lost.
+    /// The recorded number of pods of a StatefulSet. If the record is lost, the size is derived
+    /// from the existing pods and the retained claims.
     pub(super) fn running_size(&self, stateful_set: &str) -> Option<i32> {
         self.replicas_of(stateful_set).or_else(|| {
             let pods = self
                 .pods
                 .iter()
                 .filter(|pod| names::is_pod_of(&pod.name, stateful_set));
-            let of_pods = pods.filter_map(|pod| Some(names::ordinal_of(&pod.name)? + 1));
-            let of_claims = self.claim_record(stateful_set).map(|own| own.replicas);
-            of_pods.chain(of_claims).max()
+            let pod_sizes = pods.filter_map(|pod| Some(names::ordinal_of(&pod.name)? + 1));
+            let claim_size = self
+                .claim_record(stateful_set)
+                .map(|record| record.replicas);
+            pod_sizes.chain(claim_size).max()
         })
     }
 
-    /// The size from which a StatefulSet goes towards `wanted`. Without a record, fewer replicas
-    /// than it has pods would end them all at once.
-    pub(super) fn size_before_resize(&self, stateful_set: &str, wanted: i32) -> Option<i32> {
+    /// The size from which a StatefulSet is resized to `desired_size`, or `None` if it can get that
+    /// size at once.
+    ///
+    /// If the record is lost, surplus pods still count. Otherwise they would all be stopped at
+    /// once.
+    pub(super) fn size_before_resize(&self, stateful_set: &str, desired_size: i32) -> Option<i32> {
         let surplus = || {
             self.running_size(stateful_set)
-                .filter(|size| *size > wanted)
+                .filter(|size| *size > desired_size)
         };
         self.replicas_of(stateful_set).or_else(surplus)
     }
@@ -163,17 +171,19 @@ impl ObservedCluster {
             .filter(|(_, claim)| !claim.is_terminating())
     }
 
-    /// The same with those that are being deleted.
+    /// All claims of a StatefulSet, including those that are being deleted, with the names of their
+    /// pods.
     pub(super) fn all_claims_of<'a>(
         &'a self,
         stateful_set: &str,
     ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
         let set = stateful_set.to_owned();
-        let from = self.claims.range(format!("{set}-")..format!("{set}."));
-        from.filter(move |(pod, _)| names::is_pod_of(pod, &set))
+        let candidates = self.claims.range(format!("{set}-")..format!("{set}."));
+        candidates.filter(move |(pod, _)| names::is_pod_of(pod, &set))
     }
 
-    /// The same with only those deleted claims that their pods keep.
+    /// The claims of a StatefulSet that stay for now, with the names of their pods. A claim that is
+    /// being deleted is included if its pod keeps it alive.
     pub(super) fn remaining_claims_of<'a>(
         &'a self,
         stateful_set: &str,
@@ -189,8 +199,8 @@ impl ObservedCluster {
             .is_some_and(|claim| claim.volume.is_none())
     }
 
-    /// The pod with the name of its PersistentVolume, if its claim is being deleted and waits only
-    /// for the end of this pod. Kubernetes does not wait for a pod without a node.
+    /// Returns the pod and the name of its PersistentVolume, if the pod's claim is being deleted
+    /// and only this pod keeps it alive. A pod without a node does not keep a claim alive.
     pub(super) fn claim_holder(&self, pod: &str) -> Option<(&ObservedPod, &str)> {
         let claim = self.claims.get(pod).filter(|c| c.is_terminating())?;
         let pod = self
@@ -207,19 +217,21 @@ impl ObservedCluster {
         })
     }
 
-    /// Numbers of the broker groups that exist. A StatefulSet that is being made again is missing
-    /// for a moment, while its pods run.
+    /// The numbers of the broker groups that have a StatefulSet or pods. A StatefulSet that is
+    /// being recreated is missing for a moment, while its pods keep running.
     pub fn groups(&self) -> impl Iterator<Item = i32> {
-        let of_sets = self.stateful_sets.iter().filter_map(|set| {
+        let set_groups = self.stateful_sets.iter().filter_map(|set| {
             let labels = set.metadata.labels.as_ref()?;
             (labels.get(LABEL_COMPONENT)? == ClusterComponent::Broker.as_str())
                 .then(|| labels.get(LABEL_GROUP)?.parse().ok())
                 .flatten()
         });
+
         let pods = self.pods.iter().filter(|pod| !pod.terminating);
-        let of_pods = pods.filter_map(|pod| names::group_of(&pod.name));
-        let all: BTreeSet<i32> = of_sets.chain(of_pods).collect();
-        all.into_iter()
+        let pod_groups = pods.filter_map(|pod| names::group_of(&pod.name));
+
+        let groups: BTreeSet<i32> = set_groups.chain(pod_groups).collect();
+        groups.into_iter()
     }
 }
 
@@ -229,7 +241,7 @@ pub struct ObservedClaim {
     pub metadata: ObjectMeta,
     /// The larger of its request and its capacity, such as `20Gi`.
     pub size: String,
-    /// Its volume has grown, and the file system does not follow while the pod runs.
+    /// Whether its volume has grown, but the file system grows only when the pod restarts.
     pub needs_remount: bool,
     /// The name of its PersistentVolume, once it is bound.
     pub volume: Option<String>,
@@ -246,9 +258,10 @@ impl ObservedClaim {
 /// What Kubernetes reports about the console.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedConsole {
-    /// One of its pods can be reached.
+    /// Whether one of its pods is available.
     pub available: bool,
-    /// Its Deployment is still replacing pods, or Kubernetes has not seen its last change.
+    /// Whether its Deployment is still replacing pods, or Kubernetes has not processed its last
+    /// change.
     pub is_rolling: bool,
     /// Why its newest pod is not created or does not run.
     pub trouble: Option<String>,
@@ -279,29 +292,32 @@ pub struct ObservedPod {
     /// Why it does not run: for example an image that cannot be pulled, no suitable node, or a
     /// container that crashes.
     pub trouble: Option<String>,
-    /// A user wants this pod to be restarted.
+    /// How urgently a user wants this pod to be restarted, if at all.
     pub restart: Option<PodRestartUrgency>,
-    /// Rolling restarts do not wait for this pod.
+    /// Whether rolling restarts do not wait for this pod.
     pub ignored: bool,
-    /// A user wants this broker to get an empty volume and to copy everything again.
+    /// Whether a user has requested an empty volume for this broker, which then copies everything
+    /// again.
     pub rebuild: bool,
-    /// The user wants that even if no master has its messages.
+    /// Whether the user accepts a rebuild even if no master has the messages of this broker.
     pub accepts_loss: bool,
-    /// The certificates that it was made with.
+    /// The TLS settings with which the pod was created.
     pub tls: Option<ValidatedTlsSpec>,
-    /// The listeners that it was made with.
+    /// The listeners with which the pod was created.
     pub listeners: Vec<ExternalListener>,
-    /// Whether its broker refuses requests without a user.
+    /// Whether its broker rejects unauthenticated requests.
     pub enforces_users: bool,
     /// Whether its server refuses TLS clients without a certificate.
     pub requires_client_certificates: bool,
-    /// As whom its broker signs its requests.
+    /// The password with which its broker signs its own requests, and the other password that it
+    /// accepts.
     pub signs: Option<PasswordRotation>,
     /// The report of its process; `None` if it did not answer.
     pub server: Option<ObservedServerStatus>,
 }
 
-/// How versions of the scheduler say that a pod cannot get to its volume. It has no code for that.
+/// The phrases with which different versions of the scheduler say that a pod cannot reach its
+/// volume. The scheduler has no reason code for that.
 const VOLUME_OUT_OF_REACH: [&str; 4] = [
     "volume node affinity conflict",
     "PersistentVolume's node affinity",
@@ -314,12 +330,14 @@ impl ObservedPod {
         self.node.is_some() || self.ip.is_some()
     }
 
-    /// Its entry for this listener, if it has the ports of one with that name.
+    /// The pod's settings for the listener with this name, if the pod was created with that
+    /// listener.
     pub fn listener(&self, name: &str) -> Option<&ExternalListener> {
-        self.listeners.iter().find(|own| own.name == name)
+        self.listeners.iter().find(|listener| listener.name == name)
     }
 
-    /// It gets no node, because its volume is on one that is gone or takes no pod.
+    /// Whether the pod cannot be scheduled, because its volume is on a node that is gone or accepts
+    /// no pods.
     pub fn is_stranded(&self) -> bool {
         let trouble = self.trouble.as_deref().unwrap_or_default();
         self.node.is_none()
@@ -336,7 +354,7 @@ impl ObservedPod {
         }
     }
 
-    /// Whether its broker runs in controller mode; `None` if it does not say.
+    /// Whether its broker runs in controller mode, or `None` if the broker does not report that.
     pub(super) fn runs_failover(&self) -> Option<bool> {
         match self.server.as_ref()?.replication {
             ReplicationStatus::Unknown => None,
@@ -351,7 +369,7 @@ impl ObservedPod {
 pub enum PodRestartUrgency {
     /// When the checks of a rolling restart allow it.
     InTurn,
-    /// At once, unless its volume would go with it.
+    /// Immediately, unless the restart would delete its volume.
     Now,
 }
 
@@ -371,7 +389,8 @@ pub struct ObservedServerStatus {
     pub broker_id: Option<i64>,
     /// The reason that it gives for not being ready.
     pub not_ready: Option<String>,
-    /// The report of its sidecar for backups; empty without one, or without an answer.
+    /// The report of its backup sidecar. It is empty if there is no sidecar, or the sidecar does
+    /// not respond.
     pub backups: BackupAgentReport,
     /// The current values of its keys, by name.
     pub values: BTreeMap<String, String>,
@@ -380,18 +399,21 @@ pub struct ObservedServerStatus {
     pub log_start: i64,
     /// The used part of the volume with its log, from 0 to 1.
     pub disk_ratio: Option<f64>,
-    /// The other brokers of its group reach it at the IP of its pod, not through its Service.
+    /// Whether the other brokers of its group reach it at its pod IP rather than through its
+    /// Service.
     pub uses_pod_ip: bool,
-    /// On a master, if it was asked ([`super::scaling::required_reports`]).
+    /// The topics and consumer groups of a master, if they were requested
+    /// ([`super::scaling::required_reports`]).
     pub inventory: Option<Arc<BrokerMetadataInventory>>,
-    /// On a master, if it was asked.
+    /// The unread messages of a master, if they were requested.
     pub unread: Option<UnreadMessages>,
-    /// On a master, if it was checked ([`super::required_send_checks`]): whether a message got
-    /// through.
+    /// Whether a test message got through this master, if it was checked
+    /// ([`super::required_send_checks`]).
     pub send_check: Option<Result<(), String>>,
-    /// The order topics of a name server, if it was asked.
+    /// The order topics of a name server, if they were requested.
     pub order_topics: BTreeMap<String, String>,
-    /// The groups of the controller, on a name server that reaches its leader.
+    /// The controller's state of each broker group, on a name server that reaches the controller's
+    /// leader.
     pub controller: Option<Vec<BrokerGroupFailoverStatus>>,
 }
 
@@ -402,13 +424,13 @@ pub struct BackupAgentReport {
     /// Why the store has not been backed up for too long.
     #[serde(rename = "error")]
     pub overdue: Option<String>,
-    /// The last drill that has ended.
+    /// The result of the last restore drill that has finished.
     pub drill: Option<RestoreDrillResult>,
     /// When the store was filled from a backup, in milliseconds since 1970.
     pub restored_at: Option<i64>,
 }
 
-/// How a restore drill has ended.
+/// The result of a restore drill.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreDrillResult {
@@ -424,13 +446,13 @@ pub struct RestoreDrillResult {
 pub enum ReplicationStatus {
     #[default]
     Unknown,
-    /// It accepts sends.
+    /// The broker is a master with a fixed role.
     Master {
         /// The end of its log.
         end: i64,
         slaves: Vec<ObservedSlave>,
     },
-    /// It follows a master.
+    /// The broker is a slave with a fixed role.
     Slave {
         /// The end of its log.
         end: i64,
@@ -464,9 +486,10 @@ pub struct ObservedRaftPeer {
     pub id: String,
     pub lag_bytes: i64,
     pub voter: bool,
-    /// The leader got a message of it recently.
+    /// Whether the leader has heard from this member recently.
     pub active: bool,
-    /// It may vote and acknowledge: it has everything that it ever acknowledged.
+    /// Whether the member has everything that it ever acknowledged, and so may vote and
+    /// acknowledge.
     pub recovered: bool,
 }
 
@@ -476,39 +499,42 @@ impl ObservedRaftPeer {
     }
 }
 
-/// What the clients of one listener use.
+/// The addresses that the clients of one listener use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListenerAddresses {
-    /// `host:port` of each broker that has one, by pod.
+    /// The remoting address (`host:port`) of each broker that has one, by pod name.
     pub brokers: BTreeMap<String, String>,
-    /// The same for clients that speak gRPC.
+    /// The gRPC address (`host:port`) of each broker that has one, by pod name.
     pub grpc: BTreeMap<String, String>,
-    /// Brokers whose Service is not as the spec asks yet. It still leads to them in the former way,
-    /// for example because Kubernetes has refused a change.
+    /// The brokers whose Service does not match the spec yet, for example because Kubernetes has
+    /// rejected a change. Clients still reach them at their former address.
     pub pending: BTreeSet<String>,
     /// `host:port` that leads gRPC clients to any ready broker, if there is one.
     pub grpc_bootstrap: Option<String>,
     /// `host:port;host:port` of the name servers.
     pub name_servers: Option<String>,
-    /// What is still missing, as a sentence.
+    /// A sentence that says which address is still missing.
     pub missing: Option<String>,
 }
 
-/// Limit of the brokers in [`ListenerAddresses::grpc_endpoints`].
+/// The maximum number of brokers in [`ListenerAddresses::grpc_endpoints`].
 const MAX_GRPC_ENDPOINTS: usize = 6;
 
 impl ListenerAddresses {
-    /// The brokers that clients which speak gRPC ask first; these tell them the others. Java's
-    /// clients take several IPs, but only one name.
+    /// The endpoints that gRPC clients contact first, and from which they learn the other brokers.
+    /// The Java client accepts several IPs, but only one host name.
     pub fn grpc_endpoints(&self) -> Option<String> {
         if self.grpc_bootstrap.is_some() {
             return self.grpc_bootstrap.clone();
         }
-        let all = || self.grpc.values().map(String::as_str);
-        let ips = all().filter(|address| address.parse::<SocketAddr>().is_ok());
-        let ips: Vec<&str> = ips.take(MAX_GRPC_ENDPOINTS).collect();
+
+        let addresses = || self.grpc.values().map(String::as_str);
+        let ips: Vec<&str> = addresses()
+            .filter(|address| address.parse::<SocketAddr>().is_ok())
+            .take(MAX_GRPC_ENDPOINTS)
+            .collect();
         if ips.is_empty() {
-            all().next().map(str::to_owned)
+            addresses().next().map(str::to_owned)
         } else {
             Some(ips.join(";"))
         }

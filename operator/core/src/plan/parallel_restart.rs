@@ -1,9 +1,10 @@
-//! Which brokers restart at the same time. One after the other, large clusters would need too long.
+//! Chooses the brokers that restart at the same time. Restarting one at a time would take too long
+//! in large clusters.
 //!
-//! Each of them belongs to another group, and nothing else restarts until all are healthy again.
-//! The first master and the first slave with new settings are the only ones in their role, so that
-//! a bad change stops there. Clients can always send to every topic, except to those that only one
-//! group has.
+//! The chosen brokers belong to different groups, and nothing else restarts until all are healthy
+//! again. The first master and the first slave to get new settings are canaries: no other broker in
+//! the same role restarts with them, so a bad change stops there. Clients can always send to every
+//! topic, except to topics that only one group has.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +14,9 @@ use crate::api::ClusterMode;
 use crate::build::disruption_budget::budget_of;
 use crate::validate::ValidatedClusterSpec;
 
-/// One of so many groups may be without one of its brokers.
+/// One in this many groups may be without one of its brokers at the same time.
 const GROUPS_PER_BROKER_RESTART: usize = 2;
-/// One of so many groups may be without its master.
+/// One in this many groups may be without its master at the same time.
 const GROUPS_PER_MASTER_RESTART: usize = 4;
 
 /// How many groups may be without one of their brokers in a planned restart.
@@ -23,8 +24,8 @@ pub(crate) fn max_unavailable_groups(cluster: &ValidatedClusterSpec) -> usize {
     fraction_of_groups(cluster, GROUPS_PER_BROKER_RESTART)
 }
 
-fn fraction_of_groups(cluster: &ValidatedClusterSpec, groups: usize) -> usize {
-    (cluster.broker.groups.len() / groups).max(1)
+fn fraction_of_groups(cluster: &ValidatedClusterSpec, divisor: usize) -> usize {
+    (cluster.broker.groups.len() / divisor).max(1)
 }
 
 /// The broker of a group that restarts next.
@@ -41,49 +42,53 @@ pub(super) struct RestartCanaryStatus {
     pub(super) slave: bool,
 }
 
-/// Chooses the brokers that restart now: always the first candidate, and others that may go with
-/// it. Each group has one candidate at most.
+/// Chooses the brokers that restart now: always the first candidate, and any others that may
+/// restart together with it. Each group has at most one candidate.
 pub(super) fn choose(
     cluster: &ValidatedClusterSpec,
     gate: &SafetyGate<'_>,
     candidates: Vec<RestartCandidate>,
-    proven: RestartCanaryStatus,
+    canaries: RestartCanaryStatus,
 ) -> Vec<PodRestart> {
-    let most = max_unavailable_groups(cluster);
-    let most_masters = fraction_of_groups(cluster, GROUPS_PER_MASTER_RESTART);
-    let mut interrupted = Vec::new();
-    let mut masters = 0;
-    let mut slaves = 0;
-    let mut chosen = Vec::new();
+    let max_restarts = max_unavailable_groups(cluster);
+    let max_masters = fraction_of_groups(cluster, GROUPS_PER_MASTER_RESTART);
+
+    let mut restarts = Vec::new();
+    let mut master_count = 0;
+    let mut slave_count = 0;
+    let mut interrupted_groups = Vec::new();
     let mut used_budgets = BTreeSet::new();
-    for next in candidates {
-        let (count, limit, is_proven) = if next.is_master {
-            (&mut masters, most_masters, proven.master)
+    for candidate in candidates {
+        let (count, limit, has_canary) = if candidate.is_master {
+            (&mut master_count, max_masters, canaries.master)
         } else {
-            (&mut slaves, most, proven.slave)
+            (&mut slave_count, max_restarts, canaries.slave)
         };
-        // A synchronous master refuses messages while its slave is away.
-        let interrupts = next.is_master || cluster.mode == ClusterMode::MasterSlaveSync;
+        let is_within_limit = *count == 0 || (has_canary && *count < limit);
+
+        // A synchronous master rejects messages while its slave is down.
+        let interrupts_group = candidate.is_master || cluster.mode == ClusterMode::MasterSlaveSync;
         let step = GatedStep::RestartInParallel {
-            group: next.group,
-            others: &interrupted,
+            group: candidate.group,
+            others: &interrupted_groups,
         };
-        let budget = budget_of(cluster, next.group);
-        let may_go = (*count == 0 || is_proven && *count < limit)
+        let budget = budget_of(cluster, candidate.group);
+        let may_join = is_within_limit
             && !used_budgets.contains(&budget)
-            && (!interrupts || gate.check(step).is_ok());
-        if !chosen.is_empty() && !may_go {
+            && (!interrupts_group || gate.check(step).is_ok());
+        if !restarts.is_empty() && !may_join {
             continue;
         }
+
         *count += 1;
         used_budgets.insert(budget);
-        if interrupts {
-            interrupted.push(next.group);
+        if interrupts_group {
+            interrupted_groups.push(candidate.group);
         }
-        chosen.push(next.restart);
-        if chosen.len() == most {
+        restarts.push(candidate.restart);
+        if restarts.len() == max_restarts {
             break;
         }
     }
-    chosen
+    restarts
 }

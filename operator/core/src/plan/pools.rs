@@ -1,12 +1,12 @@
-//! Which pool each broker group has now, and the move of a group to another storage class.
+//! Decides which pool each broker group has now, and moves groups to another storage class.
 //!
-//! A group that the spec has no more keeps its recorded pool until it is drained and removed.
+//! A group that was removed from the spec keeps its recorded pool until it is drained and deleted.
 //!
-//! A group whose pool asks for another storage class keeps its name, queues and offsets, so no key
-//! moves. Its StatefulSet is made again with the new claim template. Then a rolling restart gives
-//! one broker after the other an empty volume, and the master hands over before its turn. Until
-//! that is possible the group keeps its recorded pool, because its volumes may not be able to follow
-//! its pods to other nodes.
+//! A group whose pool asks for another storage class keeps its name, queues and offsets, so no
+//! message key moves. Its StatefulSet is recreated with the new claim template. Then a rolling
+//! restart gives one broker after the other an empty volume, and the master hands over before its
+//! turn. Until that is possible, the group keeps its recorded pool, because its volumes may not be
+//! able to follow its pods to other nodes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ use crate::validate::{
 /// Why a pod with a replaced volume restarts.
 pub(super) const RESTART_REASON: &str = "it gets a volume of another storage class";
 
-/// The groups that cannot have the pool of the spec yet.
+/// The reasons why groups cannot have the pool of the spec yet.
 #[derive(Default)]
 pub(super) struct PoolChangePlan {
     pub(super) waiting: Option<String>,
@@ -37,20 +37,21 @@ pub(super) struct PoolChangePlan {
 }
 
 impl ObservedClaim {
-    /// The class in the template from which it was made, which is empty for the default class;
-    /// `None` if somebody else has made it.
-    fn asked_class(&self) -> Option<&String> {
+    /// The storage class in the template from which the claim was created. It is empty for the
+    /// default class, and `None` if somebody else has created the claim.
+    fn template_class(&self) -> Option<&String> {
         self.metadata
             .annotations
             .as_ref()?
             .get(ANNOTATION_STORAGE_CLASS)
     }
 
-    /// Whether it was made for another class. A claim that somebody else has made is left alone.
-    fn has_other_class(&self, wanted: Option<&str>) -> bool {
-        self.asked_class()
-            .is_some_and(|asked| asked != wanted.unwrap_or_default())
-            && (wanted.is_none() || self.storage_class_name.as_deref() != wanted)
+    /// Whether the claim was created for another class than `desired_class`. This is false for a
+    /// claim that somebody else has created, so that the claim is left alone.
+    fn has_other_class(&self, desired_class: Option<&str>) -> bool {
+        self.template_class()
+            .is_some_and(|class| class != desired_class.unwrap_or_default())
+            && (desired_class.is_none() || self.storage_class_name.as_deref() != desired_class)
     }
 }
 
@@ -60,76 +61,87 @@ pub(super) fn recall(
     observed: &ObservedCluster,
 ) -> PoolChangePlan {
     let mut plan = PoolChangePlan::default();
-    // A pod that restarts before its turn may not reach its volume, so only one group is exposed.
-    let mut moving = moving_group(cluster, observed);
+
+    // Only one group moves at a time, because a pod of a moving group that restarts before its turn
+    // may not reach its volume.
+    let mut group_in_motion = moving_group(cluster, observed);
     for group in scaling::existing_groups(cluster, observed) {
         let recorded = recorded_pool(cluster, observed, group);
-        let recorded = recorded.as_deref();
         if !cluster.broker.desired_groups.contains(&group) {
-            match recorded.map(|recorded| current_version(cluster, recorded)) {
-                Some(pool) => drop(cluster.broker.groups.insert(group, pool)),
-                None => cluster.broker.add_group(group),
-            }
+            keep_leaving_group(cluster, group, recorded.as_deref());
             continue;
         }
+
         let mut pool = cluster.broker.pool(group);
         let class = pool.storage_class_name.clone();
         let volumes = GroupVolumes::observe(cluster, observed, group, class.as_deref());
-        let is_recorded = recorded.is_none_or(|recorded| recorded.storage_class_name == class);
-        // A group that has both classes, as after a revert, can only go on.
-        let has_begun = is_recorded || volumes.is_mixed();
         let name = cluster.broker.name(group);
-        let size = cluster.broker.storage_of(group).size;
-        // A copy on a smaller volume would delete unread messages, and still count as in sync.
-        let least = volumes
+
+        // A group that has volumes of both classes, for example after a revert, can only continue.
+        let is_class_recorded = recorded
+            .as_ref()
+            .is_none_or(|recorded| recorded.storage_class_name == class);
+        let has_begun = is_class_recorded || volumes.is_mixed();
+
+        // A replica on a smaller volume would delete unread messages, and still count as in sync.
+        let desired_size = cluster.broker.storage_of(group).size;
+        let min_size = volumes
             .largest_replaced_size()
-            .filter(|least| size_bytes(least) > size_bytes(&size));
-        let foreign = volumes
-            .foreign_claim(class.as_deref())
-            .filter(|_| !has_begun);
-        let refusal = if let Some(least) = least {
-            Arc::make_mut(&mut pool).size = Some(least.clone());
-            Some(RejectedSpecChange {
-                reason: RefusalReason::VolumeCannotShrink,
-                message: format!(
-                    "the volumes of {name} have {least}, and smaller ones of another class may not hold its messages: set storage.size to {least} or more"
-                ),
-            })
-        } else if let Some(pod) = foreign {
-            let remedy = format!(
-                "`kubectl annotate pvc {CLAIM}-{pod} {ANNOTATION_STORAGE_CLASS}=other` lets the operator delete it"
-            );
-            Some(class_refusal(
-                &name,
-                "somebody else has made one of its claims",
-                &remedy,
-            ))
+            .filter(|size| size_bytes(size) > size_bytes(&desired_size));
+        let refusal = if let Some(min_size) = min_size {
+            Arc::make_mut(&mut pool).size = Some(min_size.clone());
+            Some(size_refusal(&name, min_size))
+        } else if !has_begun && let Some(pod) = volumes.foreign_claim(class.as_deref()) {
+            Some(foreign_claim_refusal(&name, pod))
+        } else if volumes.has_to_move() {
+            obstacle(cluster)
+                .map(|remedy| class_refusal(&name, "its master cannot hand over", remedy))
         } else {
-            let remedy = obstacle(cluster).filter(|_| volumes.has_to_move());
-            remedy.map(|remedy| class_refusal(&name, "its master cannot hand over", remedy))
+            None
         };
-        let is_its_turn = moving.is_none_or(|moving| moving == group);
+
+        // The group keeps its recorded pool until its move can begin.
+        let is_its_turn = group_in_motion.is_none_or(|other| other == group);
         let may_begin = refusal.is_none()
-            && (!volumes.has_to_move() || is_its_turn && elects_now(cluster, observed, group));
-        if let Some(recorded) = recorded.filter(|_| !has_begun && !may_begin) {
+            && (!volumes.has_to_move() || (is_its_turn && elects_now(cluster, observed, group)));
+        if !has_begun
+            && !may_begin
+            && let Some(recorded) = recorded
+        {
             if refusal.is_none() && !cluster.hibernated {
                 plan.waiting.get_or_insert(format!(
                     "{name} changes its storage class when it has an elected master, and no other group is moving"
                 ));
             }
-            pool = Arc::new(recorded.clone());
+            pool = Arc::new(recorded.into_owned());
         }
+
         cluster.broker.groups.insert(group, pool);
         if mark_volumes(cluster, observed, group) {
-            moving.get_or_insert(group);
+            group_in_motion.get_or_insert(group);
         }
         plan.refusal = plan.refusal.or(refusal);
     }
     plan
 }
 
-/// Marks the volumes that do not have the class of the group's pool, if they can be replaced.
-/// Returns whether any of them has messages.
+/// Adds to `cluster` a group that still exists although it was removed from the spec.
+fn keep_leaving_group(
+    cluster: &mut ValidatedClusterSpec,
+    group: i32,
+    recorded: Option<&BrokerPool>,
+) {
+    match recorded {
+        Some(recorded) => {
+            let pool = current_version(cluster, recorded);
+            cluster.broker.groups.insert(group, pool);
+        }
+        None => cluster.broker.add_group(group),
+    }
+}
+
+/// Marks the volumes that do not have the class of the group's pool for replacement, if they can be
+/// replaced. Returns whether any marked volume holds messages.
 fn mark_volumes(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -146,6 +158,26 @@ fn mark_volumes(
     has_to_move
 }
 
+fn size_refusal(group: &str, min_size: &str) -> RejectedSpecChange {
+    RejectedSpecChange {
+        reason: RefusalReason::VolumeCannotShrink,
+        message: format!(
+            "the volumes of {group} have {min_size}, and smaller ones of another class may not hold its messages: set storage.size to {min_size} or more"
+        ),
+    }
+}
+
+fn foreign_claim_refusal(group: &str, pod: &str) -> RejectedSpecChange {
+    let remedy = format!(
+        "`kubectl annotate pvc {CLAIM}-{pod} {ANNOTATION_STORAGE_CLASS}=other` lets the operator delete it"
+    );
+    class_refusal(
+        group,
+        "one of its claims was not created by the operator",
+        &remedy,
+    )
+}
+
 fn class_refusal(group: &str, cause: &str, remedy: &str) -> RejectedSpecChange {
     RejectedSpecChange {
         reason: RefusalReason::StorageClassChangeRefused,
@@ -155,6 +187,7 @@ fn class_refusal(group: &str, cause: &str, remedy: &str) -> RejectedSpecChange {
     }
 }
 
+/// Returns the pool in the record of a group, or else the pool recorded on its retained claims.
 fn recorded_pool<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -167,7 +200,7 @@ fn recorded_pool<'a>(
     }
 }
 
-/// A running group that has its new pool, and volumes that are still to be replaced.
+/// Returns a running group that already has its new pool, but still has volumes to replace.
 pub(super) fn moving_group(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -176,22 +209,26 @@ pub(super) fn moving_group(
         let runs = |pod: &ObservedPod| {
             pod.ready && !pod.terminating && names::group_of(&pod.name) == Some(group)
         };
-        recorded_pool(cluster, observed, group).is_some_and(|pool| {
+        let has_to_move = recorded_pool(cluster, observed, group).is_some_and(|pool| {
             let class = pool.storage_class_name.as_deref();
             GroupVolumes::observe(cluster, observed, group, class).has_to_move()
-        }) && cluster.broker.desired_groups.contains(&group)
+        });
+
+        has_to_move
+            && cluster.broker.desired_groups.contains(&group)
             && is_configured_to_elect(cluster, observed, group)
             && observed.pods.iter().any(runs)
     })
 }
 
-/// A recorded pool as the spec has it now, so that a group that is being drained can be repaired.
+/// Returns the spec's current version of a recorded pool, or else the recorded pool itself. This
+/// lets the user repair a group that is being drained by editing its pool.
 fn current_version(cluster: &ValidatedClusterSpec, recorded: &BrokerPool) -> Arc<BrokerPool> {
-    let same = cluster.broker.pools.iter().find(|pool| {
+    let pool_in_spec = cluster.broker.pools.iter().find(|pool| {
         (&pool.name, pool.first_group) == (&recorded.name, recorded.first_group)
             && pool.storage_class_name == recorded.storage_class_name
     });
-    same.map_or_else(|| Arc::new(recorded.clone()), Arc::clone)
+    pool_in_spec.map_or_else(|| Arc::new(recorded.clone()), Arc::clone)
 }
 
 /// The claims of a group, compared with a storage class.
@@ -211,10 +248,12 @@ impl<'a> GroupVolumes<'a> {
     ) -> Self {
         let name = names::broker_group(&cluster.name, group);
         let mut claims = BTreeMap::from_iter(observed.remaining_claims_of(&name));
-        let others = claims
+
+        let other_class_claims = claims
             .iter()
             .filter(|(_, claim)| claim.has_other_class(class));
-        let replaced = others.map(|(pod, _)| (*pod).clone()).collect();
+        let replaced = other_class_claims.map(|(pod, _)| (*pod).clone()).collect();
+
         claims.retain(|pod, claim| {
             names::ordinal_of(pod) < Some(cluster.broker.replicas_per_group)
                 && claim.volume.is_some()
@@ -230,11 +269,13 @@ impl<'a> GroupVolumes<'a> {
         self.bound.keys().any(|pod| self.replaced.contains(*pod))
     }
 
+    /// Whether the operator has created bound claims of both the desired class and another one.
     fn is_mixed(&self) -> bool {
         let mut claims = self.bound.iter();
         self.has_to_move()
-            && claims
-                .any(|(pod, claim)| !self.replaced.contains(*pod) && claim.asked_class().is_some())
+            && claims.any(|(pod, claim)| {
+                !self.replaced.contains(*pod) && claim.template_class().is_some()
+            })
     }
 
     fn largest_replaced_size(&self) -> Option<&'a String> {
@@ -244,17 +285,19 @@ impl<'a> GroupVolumes<'a> {
             .max_by_key(|size| size_bytes(size))
     }
 
-    /// The pod of a claim that the operator has not made, unless it is known to have this class.
+    /// Returns the pod of a claim that the operator has not created, unless the claim is known to
+    /// have this class.
     fn foreign_claim(&self, class: Option<&str>) -> Option<&'a String> {
-        let found = self.bound.iter().find(|(_, claim)| {
-            claim.asked_class().is_none()
+        let entry = self.bound.iter().find(|(_, claim)| {
+            claim.template_class().is_none()
                 && (class.is_none() || claim.storage_class_name.as_deref() != class)
         });
-        found.map(|(pod, _)| *pod)
+        entry.map(|(pod, _)| *pod)
     }
 }
 
-/// What the user has to change so that a master can hand over for good.
+/// Returns what the user has to change so that a master can hand over permanently, or `None` if it
+/// already can.
 pub(super) fn obstacle(cluster: &ValidatedClusterSpec) -> Option<&'static str> {
     let preferred = cluster.broker.config.get(PREFERRED_LEADER);
     match cluster.mode {
@@ -271,8 +314,8 @@ pub(super) fn obstacle(cluster: &ValidatedClusterSpec) -> Option<&'static str> {
     }
 }
 
-/// Whether the files of the group have an election. Failover is not turned off while pods are
-/// outdated, so this lasts until a move has ended.
+/// Whether the group is configured to elect its master. Failover is not turned off while pods are
+/// outdated, so this stays true until a move has finished.
 fn is_configured_to_elect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -292,21 +335,23 @@ fn elects_now(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group:
     };
     let is_dledger = cluster.mode == ClusterMode::DLedger;
     let elects = |pod: &ObservedPod| is_dledger || pod.runs_failover() == Some(true);
+
     !cluster.hibernated
         && is_configured_to_elect(cluster, observed, group)
         && pods().any(|pod| pod.ready && elects(pod))
         && pods().all(|pod| elects(pod) || pod.server.is_none())
 }
 
-/// Whether the next restart of this pod should replace its volume. During a rollback, the new
-/// volume would be made on a node that the pool does not ask for.
+/// Whether the next restart of this pod should replace its volume. It should not during a rollback,
+/// because the new volume would be created on a node that the pool does not ask for.
 pub(super) fn replaces_volume(cluster: &ValidatedClusterSpec, pod: &ObservedPod) -> bool {
     cluster.broker.replaced_volumes.contains(&pod.name)
         && !cluster.rollout.is_rolled_back
         && pod.restart != Some(PodRestartUrgency::Now)
 }
 
-/// The step that takes the place of these restarts, if one of them replaces a volume.
+/// Returns the step that takes the place of `restarts` if one of them replaces a volume. That step
+/// is a rebuild, or a handover if the pod is still the master.
 pub(super) fn replacement(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -316,15 +361,18 @@ pub(super) fn replacement(
         let pod = observed
             .pod(&restart.pod)
             .filter(|pod| replaces_volume(cluster, pod))?;
-        let wanted = desired_pods(cluster)
+        let desired = desired_pods(cluster)
             .into_iter()
-            .find(|w| w.pod == pod.name)?;
+            .find(|candidate| candidate.pod == pod.name)?;
         let gate = SafetyGate::new(cluster, observed);
-        gate.check(GatedStep::ReplaceVolume(&wanted, pod)).ok()?;
-        let group = ObservedBrokerGroup::observe(cluster, observed, wanted.group);
+        gate.check(GatedStep::ReplaceVolume(&desired, pod)).ok()?;
+
+        let group = ObservedBrokerGroup::observe(cluster, observed, desired.group);
         if group.master.as_ref() != Some(&pod.name) {
             return Some(DisruptivePlanStep::Rebuild(restart.clone()));
         }
+
+        // The master hands over first, and gets its new volume as a slave.
         let why = format!("{} gets a volume of another storage class", pod.name);
         let step = match &group.elected {
             None => failover::switchover(cluster, observed, &group, &why)?,

@@ -1,13 +1,13 @@
 //! Gives a broker an empty volume when a user asks for it. It then copies everything from its
 //! master or leader.
 //!
-//! A volume is deleted only while all other brokers of its group are healthy and have everything,
-//! and while nothing else changes. The request is an annotation of the pod and ends with it, so it
-//! is carried out once.
+//! A volume is deleted only while all other brokers of its group are healthy and have every
+//! message, and while no other change is in progress. The request is an annotation on the pod and
+//! disappears with the pod, so it is carried out once.
 //!
-//! A stranded pod, whose volume is out of reach, serves nobody and keeps other changes waiting. So
-//! it waits for none of them, and it may be a name server. If no master has its messages, the user
-//! has to accept their loss.
+//! A stranded pod is one whose volume is unreachable. It serves no client and blocks other changes,
+//! so its rebuild does not wait for them. A stranded name server can be rebuilt too. If no master
+//! has the messages of a stranded broker, the user has to accept their loss.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::api::PoolPlacementSpec;
 use crate::build::{ANNOTATION_REBUILD, ClusterComponent, REBUILD_ACCEPT_LOSS};
 use crate::validate::ValidatedClusterSpec;
 
-/// The decisions about all requests.
+/// The decisions about all rebuild requests.
 #[derive(Default)]
 pub(super) struct ReplicaRebuildPlan {
     /// The pod to remove with its volume, if one may be removed now.
@@ -28,58 +28,64 @@ pub(super) struct ReplicaRebuildPlan {
     pub(super) refusals: Vec<RejectedSpecChange>,
 }
 
-/// Decides about all requests. `resizes` says which change of sizes goes on.
+/// Decides about all rebuild requests. `ongoing_change` describes a change of the cluster that is
+/// in progress, and for which rebuilds have to wait.
 pub(super) fn decide(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     roll: &RollingRestartPlan,
-    resizes: Option<&str>,
+    ongoing_change: Option<&str>,
 ) -> ReplicaRebuildPlan {
     let mut rebuilds = ReplicaRebuildPlan::default();
-    let asked = |pod: &&ObservedPod| pod.rebuild && !pod.terminating;
-    let asked: BTreeSet<&str> = observed
+    let requested_pods: BTreeSet<&str> = observed
         .pods
         .iter()
-        .filter(asked)
+        .filter(|pod| pod.rebuild && !pod.terminating)
         .map(|pod| pod.name.as_str())
         .collect();
-    if asked.is_empty() {
+    if requested_pods.is_empty() {
         return rebuilds;
     }
-    let all = desired_pods(cluster);
+
     let gate = SafetyGate::new(cluster, observed);
-    for wanted in all.iter().filter(|w| asked.contains(w.pod.as_str())) {
-        let Some(pod) = observed.pod(&wanted.pod) else {
+    for desired in desired_pods(cluster) {
+        let name = &desired.pod;
+        if !requested_pods.contains(name.as_str()) {
+            continue;
+        }
+        let Some(pod) = observed.pod(name) else {
             continue;
         };
-        let other_change = || {
-            let resizes = resizes.map(str::to_owned);
-            resizes.or_else(|| rolling_restart_blocker(roll, &wanted.pod))
+
+        let obstacle = match gate.check(GatedStep::DeleteVolume(&desired, pod)) {
+            Err(blocker) => Some(blocker.why),
+            // Other changes may be waiting for a stranded pod, so it must not wait for them.
+            Ok(()) if pod.is_stranded() => None,
+            Ok(()) => ongoing_change
+                .map(str::to_owned)
+                .or_else(|| rolling_restart_blocker(roll, name)),
         };
-        let why = gate
-            .check(GatedStep::DeleteVolume(wanted, pod))
-            .err()
-            .map(|blocker| blocker.why)
-            .or_else(|| other_change().filter(|_| !pod.is_stranded()));
-        if let Some(why) = why {
-            let name = &wanted.pod;
+        if let Some(why) = obstacle {
             rebuilds.refusals.push(RejectedSpecChange {
                 reason: RefusalReason::RebuildRefused,
                 message: format!(
-                    "{name} keeps its volume: {why}. The operator looks at this again until `kubectl annotate pod {name} {ANNOTATION_REBUILD}-`"
+                    "{name} keeps its volume: {why}. The operator keeps trying until you cancel the request with `kubectl annotate pod {name} {ANNOTATION_REBUILD}-`"
                 ),
             });
             continue;
         }
-        // Without a revision, Kubernetes is just processing a change.
-        let set = observed.stateful_set(&wanted.stateful_set);
-        if let (None, Some(revision)) = (&rebuilds.next, target_revision(set)) {
+
+        // There is no revision while Kubernetes is still processing a change of the StatefulSet.
+        let set = observed.stateful_set(&desired.stateful_set);
+        if rebuilds.next.is_none()
+            && let Some(revision) = target_revision(set)
+        {
             rebuilds.next = Some(PodRestart {
-                pod: wanted.pod.clone(),
+                pod: name.clone(),
                 evict: pod.ready,
                 uid: pod.uid.clone(),
                 why: "a user asked for an empty volume, and it copies everything again".to_owned(),
-                stateful_set: wanted.stateful_set.clone(),
+                stateful_set: desired.stateful_set.clone(),
                 revision,
             });
         }
@@ -87,33 +93,36 @@ pub(super) fn decide(
     rebuilds
 }
 
-/// The one command that heals all stranded pods, and what it costs; `None` if there are none.
+/// Returns a status message with one command that rebuilds all stranded pods, and with the messages
+/// that this would lose. Returns `None` if no pod is stranded.
 pub(crate) fn stranded_remedy(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<String> {
     let mut stranded = desired_pods(cluster);
-    stranded.retain(|wanted| {
+    stranded.retain(|desired| {
         observed
-            .pod(&wanted.pod)
+            .pod(&desired.pod)
             .is_some_and(ObservedPod::is_stranded)
     });
     if stranded.is_empty() {
         return None;
     }
-    let losses = stranded.iter();
+
     let gate = SafetyGate::new(cluster, observed);
-    let losses: BTreeSet<String> = losses
-        .filter_map(|wanted| gate.loss_with_volume(wanted))
+    let losses: BTreeSet<String> = stranded
+        .iter()
+        .filter_map(|desired| gate.loss_with_volume(desired))
         .collect();
-    let (value, cost) = if losses.is_empty() {
+    let (annotation_value, cost) = if losses.is_empty() {
         ("true", "no message is lost".to_owned())
     } else {
         (REBUILD_ACCEPT_LOSS, Vec::from_iter(losses).join(", and "))
     };
-    let is_placed_by_pool = |wanted: &DesiredPod| {
-        wanted.component == ClusterComponent::Broker
-            && cluster.broker.pool(wanted.group).pod_settings.placement
+
+    let is_placed_by_pool = |desired: &DesiredPod| {
+        desired.component == ClusterComponent::Broker
+            && cluster.broker.pool(desired.group).pod_settings.placement
                 != PoolPlacementSpec::default()
     };
     let remedy = if stranded.iter().any(is_placed_by_pool) {
@@ -121,13 +130,15 @@ pub(crate) fn stranded_remedy(
     } else {
         "bring it back, or make room there"
     };
-    let pods = Vec::from_iter(stranded.into_iter().map(|wanted| wanted.pod)).join(" ");
+
+    let pods = Vec::from_iter(stranded.into_iter().map(|desired| desired.pod)).join(" ");
     Some(format!(
-        "volumes are on a node or in a zone that takes no pod now: {remedy}. If it is gone for good, `kubectl annotate pod {pods} {ANNOTATION_REBUILD}={value} --overwrite` gives these pods empty volumes elsewhere, and {cost}"
+        "volumes are on a node or in a zone that takes no pod now: {remedy}. If it is gone for good, `kubectl annotate pod {pods} {ANNOTATION_REBUILD}={annotation_value} --overwrite` gives these pods empty volumes elsewhere, and {cost}"
     ))
 }
 
-/// A rolling restart that goes on, unless it is the turn of this very pod.
+/// Returns why the rebuild of `pod` has to wait for a rolling restart. It need not wait if it is
+/// next in that rolling restart.
 fn rolling_restart_blocker(roll: &RollingRestartPlan, pod: &str) -> Option<String> {
     let has_its_turn = roll.restarts.first().is_some_and(|next| next.pod == pod);
     (!has_its_turn && !roll.outdated.is_empty()).then(|| "a rolling restart goes on".to_owned())

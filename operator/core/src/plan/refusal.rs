@@ -10,9 +10,9 @@ pub struct RejectedSpecChange {
 /// Why a change is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalReason {
-    /// A claim is being deleted, and only its pod keeps it.
+    /// A claim is being deleted, and only its pod keeps it alive.
     ClaimTerminating,
-    /// A running broker does not take a key.
+    /// A running broker rejects a config key.
     ConfigRefused,
     /// Kubernetes refuses an object of the console.
     ConsoleRefused,
@@ -34,25 +34,27 @@ pub enum RefusalReason {
     RebuildRefused,
     /// A pod fails after a change that must not be undone.
     RollbackRefused,
-    /// Pods have the last good settings instead of those of the spec.
+    /// Pods were rolled back, and have the last good settings instead of those of the spec.
     RolledBack,
     /// A Secret does not have what the cluster needs.
     SecretNotUsable,
-    /// A group keeps its volumes, because its master cannot hand over, or a claim is foreign.
+    /// A group keeps its storage class, because its master cannot hand over, or because somebody
+    /// else has created one of its claims.
     StorageClassChangeRefused,
-    /// An old master does not take a key, or the request is older than its group.
+    /// An old master rejects a config key, or the takeover request is older than its group.
     TakeoverRefused,
-    /// An old master takes messages beside the new one.
+    /// An old master accepts messages at the same time as the new master.
     TwoMasters,
     /// The spec fences a broker that the cluster does not have.
     UnknownBroker,
+    /// The spec asks for volumes that are smaller than the existing ones.
     VolumeCannotShrink,
-    /// Kubernetes refuses a larger size.
+    /// Kubernetes refuses to expand a volume.
     VolumeNotGrown,
 }
 
 impl RefusalReason {
-    /// The reason of a condition.
+    /// The value for the `reason` field of a condition.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::ClaimTerminating => "ClaimTerminating",

@@ -4,13 +4,13 @@
 //! current settings and the remaining slaves have caught up. With failover, a master that is to be
 //! removed or is fenced hands over first.
 //!
-//! Members of a dledger group are added and removed one at a time, because each change changes what
+//! Members of a dledger group are added and removed one at a time, because each change alters what
 //! a majority is. A new member is started, then added to the group, and it must catch up before the
 //! next change. Before a member is stopped, it transfers its leadership and the leader removes it
-//! from the group. A member that lost its volume stays a member; it catches up by itself.
+//! from the group. A member that has lost its volume stays a member, and catches up by itself.
 
 use super::gate::{GatedStep, SafetyGate, StepBlocker};
-use super::group::ObservedBrokerGroup;
+use super::group::{ObservedBrokerGroup, ObservedRaftGroup};
 use super::{
     ObservedCluster, PlannedMembershipChange, PlannedMembershipStep, RefusalReason,
     RejectedSpecChange, failover,
@@ -20,7 +20,8 @@ use crate::build::raft_address;
 use crate::names;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// The decisions about sizes.
+/// The next step in resizing the broker groups. The new sizes are not part of it: [`plan_resize`]
+/// stores them in the cluster.
 #[derive(Default)]
 pub(super) struct BrokerGroupResizePlan {
     pub(super) step: Option<PlannedMembershipStep>,
@@ -28,95 +29,121 @@ pub(super) struct BrokerGroupResizePlan {
     pub(super) refusals: Vec<RejectedSpecChange>,
 }
 
+impl BrokerGroupResizePlan {
+    /// Notes what a resize waits for, unless an earlier reason was noted.
+    fn wait(&mut self, why: String) {
+        self.waiting.get_or_insert(why);
+    }
+}
+
 /// Decides how many brokers every group has for now, and stores that in `cluster`.
 pub(super) fn plan_resize(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> BrokerGroupResizePlan {
-    let mut staged = BrokerGroupResizePlan::default();
-    let wanted = cluster.broker.replicas_per_group;
+    let mut plan = BrokerGroupResizePlan::default();
+    let desired_size = cluster.broker.replicas_per_group;
+
     for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
-        let Some(live) = observed.size_before_resize(&set, wanted) else {
+        let Some(current_size) = observed.size_before_resize(&set, desired_size) else {
             continue;
         };
-        if live > wanted
+
+        if current_size > desired_size
             && let Err(blocker) =
                 SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&set))
         {
-            cluster.broker.staged.insert(group, live);
+            cluster.broker.staged.insert(group, current_size);
             let name = cluster.broker.name(group);
-            wait(
-                &mut staged,
-                format!("{name} keeps its size: {}", blocker.why),
-            );
+            plan.wait(format!("{name} keeps its size: {}", blocker.why));
             continue;
         }
-        cluster.broker.staged.insert(group, live);
-        let elects = cluster.mode == ClusterMode::DLedger;
-        let has_failover = cluster.failover.stage(group) != FailoverStage::Off;
-        let size = if has_failover && !cluster.failover.is_wanted() {
-            // Its first broker must become the master before anything else.
-            live
-        } else if !elects && !has_failover && wanted >= live {
-            wanted
-        } else if let Some(pod) = surplus_pod(cluster, observed, group, live) {
-            if live != wanted {
-                wait(&mut staged, format!("{pod} is being removed"));
-            }
-            live
-        } else {
-            let sizing = BrokerGroupResizer {
-                cluster,
-                observed,
-                seen: ObservedBrokerGroup::observe(cluster, observed, group),
-                live,
-            };
-            if elects {
-                sizing.members(&mut staged)
-            } else if has_failover {
-                sizing.failover_members(&mut staged)
-            } else {
-                sizing.scale_in_slaves(&mut staged)
-            }
-        };
-        if size == wanted {
+
+        // Stage the current size first, so that the decision looks at all pods that exist now.
+        cluster.broker.staged.insert(group, current_size);
+        let size = next_size(cluster, observed, group, current_size, &mut plan);
+        if size == desired_size {
             cluster.broker.staged.remove(&group);
         } else {
             cluster.broker.staged.insert(group, size);
         }
     }
-    staged
+    plan
 }
 
-fn wait(staged: &mut BrokerGroupResizePlan, why: String) {
-    staged.waiting.get_or_insert(why);
+/// Takes one step towards the desired size of a group. Returns the number of pods that should exist
+/// now.
+fn next_size(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+    current_size: i32,
+    plan: &mut BrokerGroupResizePlan,
+) -> i32 {
+    let desired_size = cluster.broker.replicas_per_group;
+    let is_dledger = cluster.mode == ClusterMode::DLedger;
+    let has_failover = cluster.failover.stage(group) != FailoverStage::Off;
+
+    // While failover is being turned off, the first broker must become the master before anything
+    // else changes.
+    if has_failover && !cluster.failover.is_wanted() {
+        return current_size;
+    }
+    // With fixed roles, all new slaves are added at once.
+    if !is_dledger && !has_failover && desired_size >= current_size {
+        return desired_size;
+    }
+    // The previous removal must finish before the next step.
+    if let Some(pod) = surplus_pod(cluster, observed, group, current_size) {
+        if current_size != desired_size {
+            plan.wait(format!("{pod} is being removed"));
+        }
+        return current_size;
+    }
+
+    let resizer = BrokerGroupResizer {
+        cluster,
+        observed,
+        group: ObservedBrokerGroup::observe(cluster, observed, group),
+        current_size,
+        desired_size,
+    };
+    if is_dledger {
+        resizer.resize_dledger_group(plan)
+    } else if has_failover {
+        resizer.resize_failover_group(plan)
+    } else {
+        resizer.scale_in_slaves(plan)
+    }
 }
 
-/// The pod that a StatefulSet no longer wants, while it still exists.
+/// Returns a pod that still exists although its StatefulSet was already scaled down to `size`.
 fn surplus_pod(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
-    live: i32,
+    size: i32,
 ) -> Option<String> {
-    (live..=crate::api::MAX_REPLICAS_PER_GROUP)
+    (size..=crate::api::MAX_REPLICAS_PER_GROUP)
         .map(|ordinal| names::broker_pod(&cluster.name, group, ordinal))
         .find(|pod| observed.pod(pod).is_some())
 }
 
-/// A group that has not yet the requested size, or a dledger group.
+/// Decides the next step of a group that has to shrink, or that elects its master.
 struct BrokerGroupResizer<'a> {
     cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
-    seen: ObservedBrokerGroup,
-    /// The number of pods that should exist now.
-    live: i32,
+    group: ObservedBrokerGroup,
+    /// The number of pods that the last plan gave the group.
+    current_size: i32,
+    /// The number of pods that the spec asks for.
+    desired_size: i32,
 }
 
 impl BrokerGroupResizer<'_> {
     fn pod(&self, ordinal: i32) -> String {
-        names::broker_pod(&self.cluster.name, self.seen.group, ordinal)
+        names::broker_pod(&self.cluster.name, self.group.group, ordinal)
     }
 
     fn check(&self, step: GatedStep<'_>) -> Result<(), StepBlocker> {
@@ -125,174 +152,215 @@ impl BrokerGroupResizer<'_> {
 
     /// Removes one slave if it is not needed any more. Returns the number of pods that should exist
     /// now.
-    fn scale_in_slaves(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
-        match self.check(GatedStep::RemoveSlave(&self.seen)) {
+    fn scale_in_slaves(&self, plan: &mut BrokerGroupResizePlan) -> i32 {
+        match self.check(GatedStep::RemoveSlave(&self.group)) {
             Err(StepBlocker { why, .. }) => {
-                wait(
-                    staged,
-                    format!("{} goes when {why}", self.pod(self.live - 1)),
-                );
-                self.live
+                plan.wait(format!(
+                    "{} is removed when {why}",
+                    self.pod(self.current_size - 1)
+                ));
+                self.current_size
             }
-            Ok(()) => self.live - 1,
+            Ok(()) => self.current_size - 1,
         }
     }
 
-    /// Takes one step towards the requested size of a group with failover. Returns the number of
-    /// pods that should exist now.
-    fn failover_members(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
-        let cluster = self.cluster;
-        let seen = &self.seen;
-        let live = self.live;
-        let wanted = cluster.broker.replicas_per_group;
-        let master = seen
+    /// Takes one step towards the desired size of a group with failover. Returns the number of pods
+    /// that should exist now.
+    fn resize_failover_group(&self, plan: &mut BrokerGroupResizePlan) -> i32 {
+        if plan.step.is_none() {
+            plan.step = self.required_switchover();
+        }
+
+        if self.desired_size >= self.current_size {
+            return self.desired_size;
+        }
+        self.scale_in_slaves(plan)
+    }
+
+    /// Returns a switchover if the master of a group with failover will be removed or is fenced.
+    fn required_switchover(&self) -> Option<PlannedMembershipStep> {
+        let group = &self.group;
+        let master = group
             .brokers
             .iter()
-            .find(|b| seen.master.as_ref() == Some(&b.pod));
-        let is_surplus = master.is_some_and(|master| master.ordinal >= wanted);
-        if let (Some(master), None) = (master, &staged.step)
-            && (is_surplus || cluster.broker.fenced.contains(&master.pod))
-        {
-            let what = if is_surplus {
-                "will be removed"
-            } else {
-                "is fenced"
-            };
-            let why = format!("{} {what}", master.pod);
-            staged.step = failover::switchover(cluster, self.observed, seen, &why);
-        }
-        if wanted >= live {
-            return wanted;
-        }
-        self.scale_in_slaves(staged)
+            .find(|b| group.master.as_ref() == Some(&b.pod))?;
+
+        let why = if master.ordinal >= self.desired_size {
+            format!("{} will be removed", master.pod)
+        } else if self.cluster.broker.fenced.contains(&master.pod) {
+            format!("{} is fenced", master.pod)
+        } else {
+            return None;
+        };
+        failover::switchover(self.cluster, self.observed, group, &why)
     }
 
-    /// Takes one step towards the requested members. Returns the number of pods that should exist
-    /// now.
-    fn members(&self, staged: &mut BrokerGroupResizePlan) -> i32 {
-        let seen = &self.seen;
-        let live = self.live;
-        let wanted = self.cluster.broker.replicas_per_group;
-        let Some(elected) = &seen.elected else {
-            if live != wanted {
-                let name = &seen.name;
-                wait(
-                    staged,
-                    format!(
-                        "{name} changes its size when it has a leader; if it never had one, all {live} members must run"
-                    ),
-                );
+    /// Takes one step towards the desired members of a dledger group. Returns the number of pods
+    /// that should exist now.
+    fn resize_dledger_group(&self, plan: &mut BrokerGroupResizePlan) -> i32 {
+        let size = self.current_size;
+        let Some(raft) = &self.group.elected else {
+            if size != self.desired_size {
+                let name = &self.group.name;
+                plan.wait(format!(
+                    "{name} changes its size when it has a leader; if it never had one, all {size} members must run"
+                ));
             }
-            return live;
+            return size;
         };
-        if staged.step.is_some() {
-            return live;
+
+        // A plan has only one membership step, and another group may have taken it.
+        if plan.step.is_some() {
+            return size;
         }
-        let step = |change: PlannedMembershipChange, why: String| {
-            seen.master.clone().map(|leader| PlannedMembershipStep {
-                group: seen.name.clone(),
-                leader,
-                change,
-                why,
-            })
+        if !self.admit_members(raft, plan) {
+            return size;
+        }
+        if let Some((change, why)) = self.transfer_from_fenced_leader(raft) {
+            plan.step = self.leader_request(change, why);
+            return size;
+        }
+        if let Some(id) = self.member_to_remove(raft) {
+            self.remove_member(raft, id, plan);
+            return size;
+        }
+
+        // The membership is settled, so one pod may be started or stopped.
+        match size.cmp(&self.desired_size) {
+            std::cmp::Ordering::Less => size + 1,
+            std::cmp::Ordering::Greater => size - 1,
+            std::cmp::Ordering::Equal => size,
+        }
+    }
+
+    /// Adds the next running pod that is not a member yet, or waits for a member that is not ready
+    /// for a resize. Returns true if neither is necessary.
+    fn admit_members(&self, raft: &ObservedRaftGroup, plan: &mut BrokerGroupResizePlan) -> bool {
+        let name = &self.group.name;
+        let is_growing = self.current_size < self.desired_size;
+        let is_shrinking = self.current_size > self.desired_size;
+
+        // The pod that is removed next is left out, so that it is not added to the group again.
+        let staying_count = if is_shrinking {
+            self.current_size - 1
+        } else {
+            self.current_size
         };
-        // The pods that should be members. The pod that will be removed stays a member until the
-        // leader has removed it.
-        let stays = live.min(wanted.max(live - 1));
-        for ordinal in 0..stays {
-            let id = names::member_id(ordinal);
-            let Some(broker) = seen.broker(ordinal) else {
+        for ordinal in 0..staying_count {
+            let Some(broker) = self.group.broker(ordinal) else {
                 continue;
             };
-            let is_member = elected.members.contains(&id);
-            let responses = self
+
+            let id = names::member_id(ordinal);
+            let responds = self
                 .observed
                 .pod(&broker.pod)
                 .is_some_and(|pod| pod.server.is_some() && !pod.terminating);
-            if !is_member && responses {
-                staged.step = step(
-                    PlannedMembershipChange::Add {
-                        address: raft_address(self.cluster, seen.group, ordinal),
-                        id,
-                    },
-                    format!("{} joins", broker.pod),
-                );
-                return live;
+            if responds && !raft.members.contains(&id) {
+                let address = raft_address(self.cluster, self.group.group, ordinal);
+                let change = PlannedMembershipChange::Add { id, address };
+                plan.step = self.leader_request(change, format!("{} joins", broker.pod));
+                return false;
             }
-            // A new member is added only when all others are healthy.
-            if live < wanted && broker.in_sync != Some(true) {
-                let how = broker.lag_bytes.map_or("is a member", |_| "has caught up");
-                wait(
-                    staged,
-                    format!("{} grows further when {} {how}", seen.name, broker.pod),
-                );
-                return live;
+
+            // A new member is started only when all others are healthy.
+            if is_growing && broker.in_sync != Some(true) {
+                let condition = broker.lag_bytes.map_or("is a member", |_| "has caught up");
+                plan.wait(format!(
+                    "{name} grows further when {} {condition}",
+                    broker.pod
+                ));
+                return false;
             }
-            if live != wanted && broker.voter != Some(true) {
-                wait(
-                    staged,
-                    format!("{} changes further when {} votes", seen.name, broker.pod),
-                );
-                return live;
+            if (is_growing || is_shrinking) && broker.voter != Some(true) {
+                plan.wait(format!("{name} changes further when {} votes", broker.pod));
+                return false;
             }
         }
-        let fenced = |id: &String| {
+        true
+    }
+
+    /// Returns a leadership transfer and its reason, if the leader is fenced and an active voter is
+    /// not.
+    fn transfer_from_fenced_leader(
+        &self,
+        raft: &ObservedRaftGroup,
+    ) -> Option<(PlannedMembershipChange, String)> {
+        let is_fenced = |id: &str| {
             let pod = names::member_ordinal(id).map(|ordinal| self.pod(ordinal));
             pod.is_some_and(|pod| self.cluster.broker.fenced.contains(&pod))
         };
-        if fenced(&elected.leader_id)
-            && let Some(heir) = elected.active.iter().find(|id| !fenced(id))
-        {
-            staged.step = step(
-                PlannedMembershipChange::Transfer { to: heir.clone() },
-                format!("{} is fenced", elected.leader_id),
-            );
-            return live;
+        if !is_fenced(&raft.leader_id) {
+            return None;
         }
-        // Members without a pod, left by an interrupted removal.
-        let stray = elected
-            .members
-            .iter()
-            .find(|id| names::member_ordinal(id).is_none_or(|ordinal| ordinal >= live));
-        let goes = match stray {
-            Some(id) => Some(id.clone()),
-            None if live > wanted => {
-                Some(names::member_id(live - 1)).filter(|id| elected.members.contains(id))
-            }
-            None => None,
+
+        let successor = raft.active.iter().find(|id| !is_fenced(id))?;
+        let change = PlannedMembershipChange::Transfer {
+            to: successor.clone(),
         };
-        if let Some(id) = goes {
-            if let Err(blocker) = self.check(GatedStep::RemoveMember(seen, &id)) {
-                staged.refusals.push(RejectedSpecChange {
-                    reason: RefusalReason::QuorumAtRisk,
-                    message: blocker.why,
-                });
-            } else if elected.leader_id == id {
-                let heir = elected
-                    .active
-                    .iter()
-                    .find(|voter| **voter != id)
-                    .cloned()
-                    .unwrap_or_default();
-                staged.step = step(
-                    PlannedMembershipChange::Transfer { to: heir },
-                    format!("{id} of {} is the leader and will be removed", seen.name),
-                );
-            } else {
-                staged.step = step(
-                    PlannedMembershipChange::Remove { id: id.clone() },
-                    format!(
-                        "the spec asks for {}",
-                        protocol::wording::plural(wanted, "member")
-                    ),
-                );
-            }
-            return live;
+        Some((change, format!("{} is fenced", raft.leader_id)))
+    }
+
+    /// Returns the id of the member that has to leave the group next, if any.
+    fn member_to_remove(&self, raft: &ObservedRaftGroup) -> Option<String> {
+        // An interrupted removal may have left a member without a pod.
+        let stray_member = raft.members.iter().find(|id| {
+            names::member_ordinal(id).is_none_or(|ordinal| ordinal >= self.current_size)
+        });
+        if let Some(id) = stray_member {
+            return Some(id.clone());
         }
-        match live.cmp(&wanted) {
-            std::cmp::Ordering::Less => live + 1,
-            std::cmp::Ordering::Greater => live - 1,
-            std::cmp::Ordering::Equal => live,
+
+        if self.current_size <= self.desired_size {
+            return None;
         }
+        let last_member = names::member_id(self.current_size - 1);
+        raft.members.contains(&last_member).then_some(last_member)
+    }
+
+    /// Plans the removal of a member if the gate allows it. A leader transfers its leadership
+    /// first.
+    fn remove_member(
+        &self,
+        raft: &ObservedRaftGroup,
+        id: String,
+        plan: &mut BrokerGroupResizePlan,
+    ) {
+        if let Err(blocker) = self.check(GatedStep::RemoveMember(&self.group, &id)) {
+            plan.refusals.push(RejectedSpecChange {
+                reason: RefusalReason::QuorumAtRisk,
+                message: blocker.why,
+            });
+            return;
+        }
+
+        plan.step = if raft.leader_id == id {
+            let successor = raft.active.iter().find(|voter| **voter != id);
+            let to = successor.cloned().unwrap_or_default();
+            let why = format!(
+                "{id} of {} is the leader and will be removed",
+                self.group.name
+            );
+            self.leader_request(PlannedMembershipChange::Transfer { to }, why)
+        } else {
+            let members = protocol::wording::plural(self.desired_size, "member");
+            let why = format!("the spec asks for {members}");
+            self.leader_request(PlannedMembershipChange::Remove { id }, why)
+        };
+    }
+
+    /// Returns the step that requests `change` from the leader, if the leader's pod is known.
+    fn leader_request(
+        &self,
+        change: PlannedMembershipChange,
+        why: String,
+    ) -> Option<PlannedMembershipStep> {
+        Some(PlannedMembershipStep {
+            group: self.group.name.clone(),
+            leader: self.group.master.clone()?,
+            change,
+            why,
+        })
     }
 }

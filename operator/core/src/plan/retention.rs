@@ -1,20 +1,24 @@
-//! Which volumes go with their StatefulSet, and which belong to a group that was removed.
+//! Decides which volumes are deleted with their StatefulSet, and which belong to a group that was
+//! removed.
 //!
-//! A StatefulSet is deleted with its cluster and when its group is removed, but it has only one
-//! policy for both. It keeps `storage.whenDeleted` until the gate lets the group go. Then the group
-//! is released: it gets `storage.whenScaled`, and its claims get a note. The StatefulSet is deleted
-//! when both are observed. Claims without the note may have unread messages, so their group is
-//! started and drained even if its StatefulSet is gone. The claims of a new group have the note
-//! until it opens.
+//! A StatefulSet is deleted both when its cluster is deleted and when its group is removed, but it
+//! has only one retention policy for both cases. It keeps `storage.whenDeleted` until the gate
+//! allows the removal of the group. Then the group is *released*: its StatefulSet gets
+//! `storage.whenScaled`, and its claims get [`ANNOTATION_RELEASED`]. The StatefulSet is deleted
+//! once both changes are observed.
 //!
-//! A claim that goes with its cluster has the cluster as a second owner, so it does not go when
-//! somebody deletes the StatefulSet.
+//! Claims without that annotation may hold unread messages, so their group is started and drained
+//! even if its StatefulSet is gone. The claims of a new group have the annotation until the group
+//! opens.
 //!
-//! The policy for single pods is `storage.whenScaled` only while the operator removes one.
+//! A claim that is to be deleted with its cluster has the cluster as a second owner, so it survives
+//! when somebody deletes only the StatefulSet.
+//!
+//! The policy for single pods is `storage.whenScaled` only while the operator removes a pod.
 //! Otherwise `kubectl scale` on a StatefulSet would delete volumes.
 //!
-//! Kubernetes carries the policy out with owner references, but updates them only on claims whose
-//! pods exist. The operator removes those that are left.
+//! Kubernetes implements the policy with owner references, but updates them only on claims whose
+//! pods exist. The operator removes the stale references from the other claims.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +52,7 @@ pub struct ClaimUpdate {
 impl ObservedClaim {
     fn is_released(&self) -> bool {
         let mut annotations = self.metadata.annotations.iter();
-        annotations.any(|all| all.contains_key(ANNOTATION_RELEASED))
+        annotations.any(|annotation_map| annotation_map.contains_key(ANNOTATION_RELEASED))
     }
 
     /// Whether its group was removed with `whenScaled: Retain`, so that only a person deletes it.
@@ -64,14 +68,23 @@ impl ObservedClaim {
         self.owners().any(|owner| owner.kind == kind)
     }
 
-    /// Whether it goes with a StatefulSet, or with a former cluster of this name.
+    /// Whether the claim has these owners and no others, in any order.
+    fn has_exactly_owners(&self, owners: &[OwnerReference]) -> bool {
+        owners.len() == self.owners().count() && self.owners().all(|owner| owners.contains(owner))
+    }
+
+    /// Whether the claim will be deleted with an owner other than this cluster: a StatefulSet, or a
+    /// former cluster of the same name.
     fn follows_owner(&self, cluster: &ValidatedClusterSpec) -> bool {
         (self.is_owned_by(STATEFUL_SET) || self.is_owned_by(CLUSTER))
             && !self.owners().any(|owner| is_cluster(owner, cluster))
     }
 
-    /// The owners with which it follows the policy of the desired StatefulSet `set`. A claim that
-    /// `is_scaled_in` has to go before its cluster.
+    /// Returns the owners that make the claim follow the retention policy of the desired
+    /// StatefulSet `set`.
+    ///
+    /// `is_scaled_in` says that the claim is being removed by a scale-in, so the cluster must not
+    /// keep it alive as a second owner.
     fn desired_owners(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -79,33 +92,44 @@ impl ObservedClaim {
         set: &StatefulSet,
         is_scaled_in: bool,
     ) -> Vec<OwnerReference> {
-        let live = observed.stateful_set(&set.name_any());
-        let is_live = |owner: &OwnerReference| live.is_some_and(|live| is_same(owner, live));
-        let stays = |owner: &&OwnerReference| {
-            !is_cluster(owner, cluster) && (deletes_claims(set) || !is_live(owner))
-        };
-        let may_adopt = self.owners().any(is_live) || !self.follows_owner(cluster);
-        // Kubernetes changes no owners of a claim that has another controller.
-        let second_owner = set
-            .owner_references()
-            .first()
-            .filter(|_| deletes_claims(set) && !is_scaled_in && may_adopt)
-            .map(|owner| OwnerReference {
-                controller: None,
-                ..owner.clone()
-            });
-        self.owners()
-            .filter(stays)
+        let live_set = observed.stateful_set(&set.name_any());
+        let is_live_set =
+            |owner: &OwnerReference| live_set.is_some_and(|live| is_stateful_set(owner, live));
+
+        // The live StatefulSet stays an owner only if its policy deletes the claims.
+        let mut owners: Vec<OwnerReference> = self
+            .owners()
+            .filter(|owner| !is_cluster(owner, cluster))
+            .filter(|owner| deletes_claims(set) || !is_live_set(owner))
             .cloned()
-            .chain(second_owner)
-            .collect()
+            .collect();
+
+        // The cluster is a second owner, but not the controller: Kubernetes does not change the
+        // owners of a claim that has another controller.
+        let may_adopt = self.owners().any(is_live_set) || !self.follows_owner(cluster);
+        if deletes_claims(set)
+            && !is_scaled_in
+            && may_adopt
+            && let Some(cluster_owner) = set.owner_references().first()
+        {
+            owners.push(OwnerReference {
+                controller: None,
+                ..cluster_owner.clone()
+            });
+        }
+        owners
     }
 
-    /// Its record, unless it is about to go with a former cluster.
+    /// The record of a retained claim. Returns `None` if the claim is being deleted, or will be
+    /// deleted with a StatefulSet or a cluster.
     pub(super) fn kept_record(&self) -> Option<ClaimRecord> {
         let is_kept =
             !self.is_terminating() && !self.is_owned_by(STATEFUL_SET) && !self.is_owned_by(CLUSTER);
-        ClaimRecord::read(&self.metadata).filter(|_| is_kept)
+        if is_kept {
+            ClaimRecord::read(&self.metadata)
+        } else {
+            None
+        }
     }
 }
 
@@ -116,6 +140,8 @@ fn is_cluster(owner: &OwnerReference, cluster: &ValidatedClusterSpec) -> bool {
     cluster.uid.as_ref() == Some(&owner.uid)
 }
 
+/// Whether the retention policy of a StatefulSet deletes its claims when the StatefulSet is
+/// deleted.
 fn deletes_claims(set: &StatefulSet) -> bool {
     let policy = set
         .spec
@@ -124,20 +150,20 @@ fn deletes_claims(set: &StatefulSet) -> bool {
     policy.is_some_and(|policy| policy.when_deleted.as_deref() == Some("Delete"))
 }
 
-fn is_same(owner: &OwnerReference, set: &StatefulSet) -> bool {
+fn is_stateful_set(owner: &OwnerReference, set: &StatefulSet) -> bool {
     set.metadata.uid.as_ref() == Some(&owner.uid)
 }
 
-/// The group of each claim that is kept and was not released.
+/// Returns the group of each claim that is retained and was not released.
 pub(super) fn kept_groups<'a>(
     cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
 ) -> impl Iterator<Item = i32> + 'a {
-    let kept = observed.claims.iter().filter(|(_, claim)| {
-        // The claims of a deleted StatefulSet follow it a moment later.
+    let kept_claims = observed.claims.iter().filter(|(_, claim)| {
+        // The claims of a deleted StatefulSet are deleted a moment later, so they do not count.
         !claim.is_terminating() && !claim.is_released() && !claim.follows_owner(cluster)
     });
-    kept.filter_map(|(pod, _)| names::group_of(pod))
+    kept_claims.filter_map(|(pod, _)| names::group_of(pod))
 }
 
 /// Whether a group has a volume that may have unread messages.
@@ -178,27 +204,41 @@ fn shrinks(observed: &ObservedCluster, set: &StatefulSet) -> bool {
         || pods.any(|pod| names::ordinal_of(&pod.name) >= replicas)
 }
 
-/// Whether the deletion of a group's StatefulSet now does what `storage.whenScaled` says.
+/// Whether deleting the StatefulSet of a group would now treat its claims as `storage.whenScaled`
+/// says.
 pub(super) fn is_released(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: i32,
 ) -> bool {
     let name = names::broker_group(&cluster.name, group);
-    let deletes = cluster.broker.storage.when_scaled == VolumeRetentionPolicy::Delete;
-    observed.stateful_set(&name).is_some_and(|set| {
-        deletes_claims(set) == deletes
-            // Kubernetes has seen the policy, and has given the claims their owner.
-            && (!deletes || target_revision(Some(set)).is_some())
-            && observed.claims_of(&name).all(|(_, claim)| {
-                let overrides_policy = |owner| is_cluster(owner, cluster) || !deletes && is_same(owner, set);
-                claim.is_released() && !claim.owners().any(overrides_policy)
-            })
-    })
+    let Some(set) = observed.stateful_set(&name) else {
+        return false;
+    };
+
+    let should_delete = cluster.broker.storage.when_scaled == VolumeRetentionPolicy::Delete;
+    if deletes_claims(set) != should_delete {
+        return false;
+    }
+    // Kubernetes must have processed the policy, and made the StatefulSet the owner of the claims.
+    if should_delete && target_revision(Some(set)).is_none() {
+        return false;
+    }
+
+    let overrides_policy = |owner: &OwnerReference| {
+        is_cluster(owner, cluster) || (!should_delete && is_stateful_set(owner, set))
+    };
+    observed
+        .claims_of(&name)
+        .all(|(_, claim)| claim.is_released() && !claim.owners().any(overrides_policy))
 }
 
-/// Gives `storage.whenScaled` to the group that is `released` and to StatefulSets that shrink.
-/// Returns the changes of claims that the policies of all StatefulSets need.
+/// Sets the retention policies of all StatefulSets, and records the volumes of each broker group.
+/// Returns the changes to claims that these policies need.
+///
+/// The `released` group and the StatefulSets that shrink get `storage.whenScaled`. `last_good`
+/// holds the last good versions of the name servers and of the brokers, which are recorded on the
+/// claims.
 pub(super) fn apply(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -207,22 +247,16 @@ pub(super) fn apply(
     objects: &mut DesiredKubeObjects,
 ) -> Vec<ClaimUpdate> {
     let mut updates = Vec::new();
-    let name_servers = names::name_server(&cluster.name);
-    let versions = |records: &StatefulSetRecords, name: &str| {
-        Some(ComponentVersions {
-            applied: records.get(name)?.applied.version(),
-            last_good: last_good[usize::from(name != name_servers)].clone(),
-        })
-    };
     for set in &mut objects.stateful_sets {
         let name = set.name_any();
-        let group = set
+        let group: Option<i32> = set
             .labels()
             .get(LABEL_GROUP)
             .and_then(|group| group.parse().ok());
         let storage = group.map_or(&cluster.name_server.storage, |_| &cluster.broker.storage);
         let is_removed = group.is_some() && group == released;
         let removes_pods = !cluster.hibernated && shrinks(observed, set);
+
         let spec = set.spec.get_or_insert_default();
         let policy = spec
             .persistent_volume_claim_retention_policy
@@ -233,42 +267,43 @@ pub(super) fn apply(
         if removes_pods {
             policy.when_scaled = Some(retention(storage.when_scaled));
         }
+
+        if let Some(group) = group
+            && let Some(record) = objects.records.get_mut(&name)
+        {
+            record_volumes(cluster, observed, &name, group, record);
+        }
+
+        // The claims of a new group count as released, because they hold no messages yet.
         let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
         let is_released = is_removed || close_reason == Some(&BrokerGroupCloseReason::New);
-        let replicas = objects.records.get(&name).map_or(0, |own| own.replicas);
-        let has_run = group.is_some_and(|group| has_run(observed, &name, group));
-        let is_emptied = group.is_some_and(|group| cluster.broker.emptied.contains(&group));
-        if let Some(own) = objects.records.get_mut(&name).filter(|_| group.is_some()) {
-            own.awaits_first_start =
-                !has_run && close_reason.is_none() && awaits_first_start(cluster, observed, &name);
-            own.volumes = known_volumes(observed, &name, !own.awaits_first_start && !is_emptied);
-        }
-        let record = group.filter(|_| !is_released && has_run).and_then(|group| {
-            Some(ClaimRecord {
-                replicas,
-                pool: BrokerPool::clone(&cluster.broker.pool(group)),
-                versions: [
-                    versions(&objects.records, &name_servers)?,
-                    versions(&objects.records, &name)?,
-                ],
-                failover_stage: cluster.failover.stage(group),
-                is_closed: close_reason.is_some(),
-                lacks_metadata: is_emptied,
-                controllers: cluster.failover.controllers,
-            })
-        });
+        let group_record = match group {
+            Some(group) if !is_released && has_run(observed, &name, group) => {
+                desired_claim_record(cluster, &objects.records, &name, group, last_good)
+            }
+            _ => None,
+        };
+
+        let replicas = objects
+            .records
+            .get(&name)
+            .map_or(0, |record| record.replicas);
         for (pod, claim) in observed.claims_of(&name) {
-            let record = record.as_ref().filter(|_| observed.has_used_volume(pod));
-            let goes_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
+            let record = if observed.has_used_volume(pod) {
+                group_record.as_ref()
+            } else {
+                None
+            };
+            let is_deleted_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
                 && names::ordinal_of(pod) >= Some(replicas)
                 && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
-            let owners = claim.desired_owners(cluster, observed, set, is_removed || goes_with_pod);
-            let keeps_owners = owners.len() == claim.owners().count()
-                && claim.owners().all(|owner| owners.contains(owner));
-            if !keeps_owners
-                || claim.is_released() != is_released
-                || ClaimRecord::read(&claim.metadata).as_ref() != record
-            {
+            let owners =
+                claim.desired_owners(cluster, observed, set, is_removed || is_deleted_with_pod);
+
+            let is_up_to_date = claim.has_exactly_owners(&owners)
+                && claim.is_released() == is_released
+                && ClaimRecord::read(&claim.metadata).as_ref() == record;
+            if !is_up_to_date {
                 updates.push(ClaimUpdate {
                     name: format!("{CLAIM}-{pod}"),
                     resource_version: claim.metadata.resource_version.clone(),
@@ -282,7 +317,58 @@ pub(super) fn apply(
     updates
 }
 
-/// Whether a broker of the group has ever been ready. Until then its volumes fit any size.
+/// Stores in the record of a broker group whether the group has yet to start for the first time,
+/// and which volumes hold its topics.
+fn record_volumes(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    stateful_set: &str,
+    group: i32,
+    record: &mut StatefulSetRecord,
+) {
+    record.awaits_first_start = !has_run(observed, stateful_set, group)
+        && !cluster.broker.closed.contains_key(&group)
+        && awaits_first_start(cluster, observed, stateful_set);
+
+    let has_topics = !record.awaits_first_start && !cluster.broker.emptied.contains(&group);
+    record.volumes = known_volumes(observed, stateful_set, has_topics);
+}
+
+/// Returns the record that the claims of a broker group should have, so that a recreated cluster
+/// can start on them.
+fn desired_claim_record(
+    cluster: &ValidatedClusterSpec,
+    records: &StatefulSetRecords,
+    stateful_set: &str,
+    group: i32,
+    last_good: &[Option<AppliedVersion>; 2],
+) -> Option<ClaimRecord> {
+    let name_server_record = records.get(&names::name_server(&cluster.name))?;
+    let group_record = records.get(stateful_set)?;
+    let [good_name_servers, good_brokers] = last_good.clone();
+
+    Some(ClaimRecord {
+        replicas: group_record.replicas,
+        pool: BrokerPool::clone(&cluster.broker.pool(group)),
+        versions: [
+            ComponentVersions {
+                applied: name_server_record.applied.version(),
+                last_good: good_name_servers,
+            },
+            ComponentVersions {
+                applied: group_record.applied.version(),
+                last_good: good_brokers,
+            },
+        ],
+        failover_stage: cluster.failover.stage(group),
+        is_closed: cluster.broker.closed.contains_key(&group),
+        lacks_metadata: cluster.broker.emptied.contains(&group),
+        controllers: cluster.failover.controllers,
+    })
+}
+
+/// Whether a broker of the group has ever been ready. Until then, the group can start on its
+/// volumes with any number of brokers.
 fn has_run(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
     let mut claims = observed.claims_of(stateful_set);
     claims.any(|(_, claim)| ClaimRecord::exists(&claim.metadata))
@@ -292,6 +378,7 @@ fn has_run(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
             .any(|pod| pod.ready && names::group_of(&pod.name) == Some(group))
 }
 
+/// Whether a group was created without volumes, and no earlier plan has seen one of its pods ready.
 fn awaits_first_start(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -299,7 +386,8 @@ fn awaits_first_start(
 ) -> bool {
     match observed.records.get(stateful_set) {
         Some(record) => record.awaits_first_start,
-        // A local cluster has no uid, and no claims that would tell about its stores.
+        // A local cluster has no uid. It has no claims either, so their absence says nothing about
+        // its stores.
         None => cluster.uid.is_some() && observed.all_claims_of(stateful_set).next().is_none(),
     }
 }
@@ -322,28 +410,34 @@ pub(super) fn has_never_started(
             .any(|pod| names::is_pod_of(&pod.name, &name) && pod.is_scheduled())
 }
 
-/// The groups that have lost all their volumes, until they have the topics of the other groups.
+/// Returns the groups that have lost all their volumes, and have not yet received the topics of the
+/// other groups.
 pub(super) fn emptied_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> BTreeSet<i32> {
+    // During a migration, each group gets its topics from its old master.
+    if cluster.broker.migration.is_some() {
+        return BTreeSet::new();
+    }
+
     let is_emptied = |group: &i32| {
         let name = names::broker_group(&cluster.name, *group);
         let claims = || member_claims(observed, &name).map(|(_, claim)| claim);
-        // A claim that was made again may have the same volume.
-        let has_other_volumes = |own: &StatefulSetRecord| {
-            let mut volumes = claims().filter_map(|claim| claim.volume.as_ref());
-            !own.volumes.is_empty() && !volumes.any(|volume| own.volumes.contains(volume))
-        };
-        match claims().find_map(|claim| ClaimRecord::read(&claim.metadata)) {
-            Some(record) => record.lacks_metadata,
-            None => observed.records.get(&name).is_some_and(has_other_volumes),
+        if let Some(record) = claims().find_map(|claim| ClaimRecord::read(&claim.metadata)) {
+            return record.lacks_metadata;
         }
+
+        // A recreated claim has no record, but it may still be bound to the same volume.
+        observed.records.get(&name).is_some_and(|record| {
+            let mut volumes = claims().filter_map(|claim| claim.volume.as_ref());
+            !record.volumes.is_empty() && !volumes.any(|volume| record.volumes.contains(volume))
+        })
     };
-    let groups = existing_groups(cluster, observed).into_iter();
-    // While a cluster moves in, each group gets its topics from its old master.
-    let groups = groups.filter(|_| cluster.broker.migration.is_none());
-    groups.filter(is_emptied).collect()
+    existing_groups(cluster, observed)
+        .into_iter()
+        .filter(is_emptied)
+        .collect()
 }
 
 /// The claims of a StatefulSet, without those that removed members have left behind.
@@ -357,22 +451,26 @@ fn member_claims<'a>(
         .filter(move |(pod, _)| names::ordinal_of(pod) < size)
 }
 
-/// The value of [`StatefulSetRecord::volumes`]. It stays until the group has other volumes, and
-/// these have its topics.
+/// Returns the new value of [`StatefulSetRecord::volumes`]. The recorded value is kept until the
+/// group has other volumes, and these hold its topics (`has_topics`).
 fn known_volumes(
     observed: &ObservedCluster,
     stateful_set: &str,
     has_topics: bool,
 ) -> BTreeSet<String> {
-    let claims = member_claims(observed, stateful_set).filter(|_| has_topics);
-    let volumes = BTreeSet::from_iter(claims.filter_map(|(_, claim)| claim.volume.clone()));
+    let mut volumes = BTreeSet::new();
+    if has_topics {
+        let claims = member_claims(observed, stateful_set);
+        volumes.extend(claims.filter_map(|(_, claim)| claim.volume.clone()));
+    }
+
     match observed.records.get(stateful_set) {
         Some(record) if volumes.is_empty() => record.volumes.clone(),
         _ => volumes,
     }
 }
 
-/// Whether the cluster is applied again, and all its groups have kept volumes.
+/// Whether the cluster was recreated, and all its groups have retained volumes.
 pub(super) fn resumes_all_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -384,23 +482,32 @@ pub(super) fn resumes_all_groups(
     })
 }
 
-/// Unread messages are lost both with a StatefulSet that is left out and with the wrong policy.
+/// Asserts in debug builds that a plan removes or releases no group that may have unread messages.
+/// Such messages are lost if the group's StatefulSet is left out of the plan, or gets the wrong
+/// policy.
 pub(super) fn assert_drained(plan: &ReconcilePlan, observed: &ObservedCluster) {
     let cluster = &plan.cluster;
     let broker = &plan.cluster.broker;
-    let deletes = broker.storage.when_deleted == VolumeRetentionPolicy::Delete;
+    let should_delete = broker.storage.when_deleted == VolumeRetentionPolicy::Delete;
+
     for group in observed.groups().filter(|group| *group < MAX_GROUPS) {
         let name = names::broker_group(&cluster.name, group);
-        let is_kept = |set: &StatefulSet| set.name_any() == name && deletes_claims(set) == deletes;
+        let is_kept = plan
+            .objects
+            .stateful_sets
+            .iter()
+            .any(|set| set.name_any() == name && deletes_claims(set) == should_delete);
+        let was_never_open =
+            recorded_close_reason(cluster, observed, group) == Some(BrokerGroupCloseReason::New);
+        let is_drained = remaining_backlog(cluster, observed, group)
+            .is_some_and(|backlog| backlog.messages() == 0);
+        let is_declared_lost = broker
+            .scale_in
+            .lost_broker_groups
+            .contains(&broker.name(group));
+
         debug_assert!(
-            plan.objects.stateful_sets.iter().any(is_kept)
-                || recorded_close_reason(cluster, observed, group)
-                    == Some(BrokerGroupCloseReason::New)
-                || remaining_backlog(cluster, observed, group).is_some_and(|b| b.messages() == 0)
-                || broker
-                    .scale_in
-                    .lost_broker_groups
-                    .contains(&broker.name(group)),
+            is_kept || was_never_open || is_drained || is_declared_lost,
             "{name} is removed or released before its drain"
         );
     }

@@ -1,12 +1,14 @@
-//! Returns pods that cannot run with new settings to the last good ones (`docs/bad-changes.md`).
+//! Rolls pods that cannot run with new settings back to the last good settings
+//! (`docs/bad-changes.md`).
 //!
-//! A rollback is a plan for another spec: image, keys, resources and pod settings are those with
-//! which all pods of the component were last healthy, and everything else is as the user asks. So
-//! it passes the same gate as any change. The [`RolloutRecord`] says that a rollback is in effect
-//! before the first object changes, and it ends with the next generation of the spec.
+//! A rollback is a plan for a modified spec. The image, config keys, resources and pod settings are
+//! those with which all pods of the component were last healthy, and everything else is as the user
+//! asks. So a rollback passes the same gate as any change. The [`RolloutRecord`] notes the rollback
+//! before the first object changes, and the rollback ends with the next generation of the spec.
 //!
-//! If the server was never started, the spec may be right, and its Secret or its quota late. Then a
-//! pod of its own finds out when the cause is gone, and the spec is tried once more.
+//! If the server never started, the spec may be correct, and only its Secret or its quota may be
+//! late. In that case a separate pod, the start check, detects when the cause is gone, and the spec
+//! is tried once more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use super::{
     DesiredPod, ObservedCluster, ObservedPod, RefusalReason, RejectedSpecChange,
     RollingRestartPlan, desired_pods, is_surplus_member, send_check, target_revision,
 };
+use crate::api::PodOverrides;
 use crate::build::{
     ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, build, config_hash, start_check_pod,
 };
@@ -31,14 +34,15 @@ use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::{PoolPodSettings, ValidatedClusterSpec};
 use crate::{keys, names};
 
-/// Larger settings are not recorded. All annotations of an object together may have 256 KiB.
+/// The maximum size of the recorded settings; larger settings are not recorded. All annotations of
+/// an object together may have at most 256 KiB.
 const MAX_SETTINGS_BYTES: usize = 48 * 1024;
 /// A pod may wait this long for a node or a volume; an autoscaler needs minutes to add a node.
 const START_DEADLINE_SECONDS: i64 = 300;
 /// A healthy group may fail its send check for this long.
 const SEND_DEADLINE_SECONDS: i64 = 60;
-/// Reasons of Kubernetes that say nothing about whether a container can run: the pod has no node,
-/// or its node has refused or stopped it. `OutOf` begins several reasons.
+/// Kubernetes reasons that say nothing about whether a container can run: the pod has no node, or
+/// its node has rejected or stopped it. `OutOf` is the prefix of several reasons.
 const NOT_CRASHES: [&str; 10] = [
     "Unschedulable",
     "SchedulingGated",
@@ -51,133 +55,108 @@ const NOT_CRASHES: [&str; 10] = [
     "UnexpectedAdmissionError",
     "Failed",
 ];
-/// Reasons of Kubernetes for an image that a node does not get.
+/// The Kubernetes reasons for an image that a node cannot pull.
 const PULL_FAILURES: [&str; 3] = ["ErrImage", "ImagePullBackOff", "RegistryUnavailable"];
-/// The reason of Kubernetes for a container whose Secret or ConfigMap is missing.
+/// The Kubernetes reason for a container whose Secret or ConfigMap is missing.
 const CONFIG_ERROR: &str = "CreateContainerConfigError";
-/// Parts of the names of keys about users, permissions and TLS, in lower case.
+/// Lower-case substrings that identify the config keys for users, permissions and TLS.
 const SECURITY_KEYS: [&str; 3] = ["auth", "acl", "tls"];
-/// The same for keys that decide how files are laid out.
+/// Lower-case substrings that identify the config keys which determine the layout of the store's
+/// files.
 const STORE_FORMAT_KEYS: [&str; 2] = ["mappedfilesize", "timerprecision"];
 
 const COMPONENTS: [ClusterComponent; 2] = [ClusterComponent::NameServer, ClusterComponent::Broker];
 
 impl RevertibleSettings {
+    /// Extracts the settings of a component from a spec.
     fn of(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Self {
-        let is_broker = component == ClusterComponent::Broker;
-        let broker = &cluster.broker;
-        let server = &cluster.name_server;
-        let (image, config, resources, pod) = if is_broker {
-            (
-                &broker.image,
-                &broker.config,
-                &broker.resources,
-                &broker.pod,
-            )
-        } else {
-            (
-                &server.image,
-                &server.config,
-                &server.resources,
-                &server.pod,
-            )
-        };
-        let mut config = config.clone();
-        config.retain(|key, _| !(is_broker && keys::is_dynamic(key)));
-        let keys_like = |parts: &[&str]| {
-            let is_like = |key: &str| parts.iter().any(|part| key.to_lowercase().contains(part));
-            BTreeMap::from_iter(config.iter().filter(|(key, _)| is_like(key)))
-        };
-        // A variable such as `JAVA_OPT` may have options for TLS or permissions.
-        let variables = Vec::from_iter(pod.env.iter().filter(|env| {
-            let value = env.value.as_deref().unwrap_or_default().to_lowercase();
-            SECURITY_KEYS.iter().any(|part| value.contains(part))
-        }));
-        let security = json!({
-            "settings": cluster.security.fingerprint_fields(),
-            "config": keys_like(&SECURITY_KEYS),
-            "env": variables,
-            "serviceAccountName": pod.service_account_name,
-        });
-        let membership = json!({
-            "mode": is_broker.then_some(cluster.mode),
-            "hasFailover": cluster.failover.is_wanted(),
-            "migration": broker.migration.as_ref().map(|migration| &migration.spec),
-        });
-        let store_format = json!({"config": keys_like(&STORE_FORMAT_KEYS)});
-        let irreversible = [
-            ("security", security),
-            ("membership", membership),
-            ("store format", store_format),
-        ];
-
-        let mut pools: Vec<RevertiblePool> = Vec::new();
-        for (group, pool) in broker.groups.iter().filter(|_| is_broker) {
-            match pools.last_mut() {
-                Some(last)
-                    if last.name == pool.name
-                        && last.settings == pool.pod_settings
-                        && last.storage_class_name == pool.storage_class_name =>
-                {
-                    last.groups.insert(*group);
-                }
-                _ => pools.push(RevertiblePool {
-                    name: pool.name.clone(),
-                    groups: BTreeSet::from([*group]),
-                    settings: pool.pod_settings.clone(),
-                    storage_class_name: pool.storage_class_name.clone(),
-                }),
-            }
+        if component != ClusterComponent::Broker {
+            let server = &cluster.name_server;
+            return Self {
+                image: server.image.clone(),
+                tools_image: None,
+                config: server.config.clone(),
+                shutdown_drain_ms: None,
+                resources: server.resources.clone(),
+                pod: server.pod.clone(),
+                pools: Vec::new(),
+                irreversible: irreversible_fingerprints(
+                    cluster,
+                    component,
+                    &server.config,
+                    &server.pod,
+                ),
+            };
         }
+
+        // Dynamic keys are set in running brokers, so a rollback leaves them alone.
+        let broker = &cluster.broker;
+        let mut config = broker.config.clone();
+        config.retain(|key, _| !keys::is_dynamic(key));
+        let irreversible = irreversible_fingerprints(cluster, component, &config, &broker.pod);
         Self {
-            pools,
-            image: image.clone(),
-            tools_image: is_broker.then(|| broker.tools_image.clone()),
-            shutdown_drain_ms: is_broker.then_some(broker.shutdown_drain_ms),
-            resources: resources.clone(),
-            pod: pod.clone(),
-            irreversible: irreversible
-                .into_iter()
-                .map(|(name, fields)| (name.to_owned(), fingerprint(&fields)))
-                .collect(),
+            image: broker.image.clone(),
+            tools_image: Some(broker.tools_image.clone()),
             config,
+            shutdown_drain_ms: Some(broker.shutdown_drain_ms),
+            resources: broker.resources.clone(),
+            pod: broker.pod.clone(),
+            pools: revertible_pools(cluster),
+            irreversible,
         }
     }
 
+    /// Replaces the settings of a component in `cluster` with these settings.
     fn restore(self, cluster: &mut ValidatedClusterSpec, component: ClusterComponent) {
-        // Without a fingerprint of its own, it would wait like a new version of the operator.
-        let mark = |asked: &mut String| *asked = config_hash(format!("{asked} back").as_bytes());
+        // The restored spec needs a fingerprint of its own. Otherwise the rollback would look like
+        // an update of the operator, and would wait for the cluster's turn.
+        let mark_rolled_back = |spec_hash: &mut String| {
+            *spec_hash = config_hash(format!("{spec_hash} back").as_bytes())
+        };
+
         if component == ClusterComponent::NameServer {
-            mark(&mut cluster.asked.name_server);
+            mark_rolled_back(&mut cluster.asked.name_server);
             let server = &mut cluster.name_server;
-            (server.image, server.config) = (self.image, self.config);
-            (server.resources, server.pod) = (self.resources, self.pod);
+            server.image = self.image;
+            server.config = self.config;
+            server.resources = self.resources;
+            server.pod = self.pod;
             return;
         }
-        mark(&mut cluster.asked.broker);
+
+        mark_rolled_back(&mut cluster.asked.broker);
         let broker = &mut cluster.broker;
         for (group, pool) in &mut broker.groups {
             if let Some(settings) = self.pool_settings(*group, &pool.name) {
                 Arc::make_mut(pool).pod_settings.clone_from(settings);
             }
         }
+
+        broker.image = self.image;
         if let Some(image) = self.tools_image {
             broker.tools_image = image;
         }
         broker.config.retain(|key, _| keys::is_dynamic(key));
         broker.config.extend(self.config);
         broker.shutdown_drain_ms = self.shutdown_drain_ms.unwrap_or(broker.shutdown_drain_ms);
-        (broker.image, broker.resources, broker.pod) = (self.image, self.resources, self.pod);
+        broker.resources = self.resources;
+        broker.pod = self.pod;
     }
 
-    /// The settings of a group, or else of the pool that has it now; `None` if both are new.
+    /// Returns the pod settings of a group, or else those of the pool to which it now belongs.
+    /// Returns `None` if both the group and the pool are new.
     fn pool_settings(&self, group: i32, pool: &str) -> Option<&PoolPodSettings> {
-        let by_group = self.pools.iter().find(|own| own.groups.contains(&group));
-        let found = by_group.or_else(|| self.pools.iter().find(|own| own.name == pool));
-        found.map(|own| &own.settings)
+        let by_group = self
+            .pools
+            .iter()
+            .find(|entry| entry.groups.contains(&group));
+        let matching_entry =
+            by_group.or_else(|| self.pools.iter().find(|entry| entry.name == pool));
+        matching_entry.map(|entry| &entry.settings)
     }
 
-    /// The first group that has other settings of its pool in `new`: these, and the new ones.
+    /// Returns the first group whose pool settings differ in `new`, with its old and its new pool
+    /// settings.
     fn changed_group<'a>(&'a self, new: &'a Self) -> Option<(i32, [&'a PoolPodSettings; 2])> {
         let mut groups = new
             .pools
@@ -207,7 +186,20 @@ impl RevertibleSettings {
         })
     }
 
-    /// These settings as the pods of a pool have them.
+    /// Returns these settings with the images that the pods actually get. While an operator update
+    /// waits, the pods keep an older default image.
+    fn with_applied_images(&self, applied: &AppliedPodSettings) -> Self {
+        Self {
+            image: applied.image().unwrap_or(&self.image).to_owned(),
+            tools_image: self
+                .tools_image
+                .as_ref()
+                .map(|_| applied.tools_image.clone()),
+            ..self.clone()
+        }
+    }
+
+    /// Returns these settings with the overrides of a pool applied.
     fn in_pool(&self, pool: &PoolPodSettings) -> Self {
         Self {
             resources: pool.resources.clone().or_else(|| self.resources.clone()),
@@ -216,7 +208,8 @@ impl RevertibleSettings {
         }
     }
 
-    /// What the step from `self` to `new` has changed that must not be undone.
+    /// Returns the name of a setting that has changed from `self` to `new` and must not be rolled
+    /// back, if there is one.
     fn irreversible_change<'a>(&self, new: &'a Self, has_run_other_image: bool) -> Option<&'a str> {
         let mut parts = new.irreversible.iter();
         if let Some((name, _)) =
@@ -224,6 +217,7 @@ impl RevertibleSettings {
         {
             return Some(name);
         }
+
         // The former nodes may not reach volumes of the new class.
         let has_moved = |old: &RevertiblePool| {
             new.pools.iter().any(|new| {
@@ -234,7 +228,8 @@ impl RevertibleSettings {
         if self.pools.iter().any(has_moved) {
             return Some("the storage class");
         }
-        // Whatever the pods no longer get may be a credential that was revoked.
+
+        // A volume or variable that the pods no longer get may be a credential that was revoked.
         let mut volumes = self
             .pod
             .volumes
@@ -246,8 +241,73 @@ impl RevertibleSettings {
         {
             return Some("security");
         }
+
+        // A server that has run with the new image may have written what the old image cannot read.
         (has_run_other_image && self.image != new.image).then_some("store format")
     }
+}
+
+/// Returns the fingerprints of the settings that are never rolled back, by their name in messages.
+/// `config` and `pod` are the settings of `component`.
+fn irreversible_fingerprints(
+    cluster: &ValidatedClusterSpec,
+    component: ClusterComponent,
+    config: &BTreeMap<String, String>,
+    pod: &PodOverrides,
+) -> BTreeMap<String, String> {
+    let keys_containing = |parts: &[&str]| {
+        let is_match = |key: &str| parts.iter().any(|part| key.to_lowercase().contains(part));
+        BTreeMap::from_iter(config.iter().filter(|(key, _)| is_match(key)))
+    };
+
+    // A variable such as `JAVA_OPT` may have options for TLS or permissions.
+    let security_variables = Vec::from_iter(pod.env.iter().filter(|env| {
+        let value = env.value.as_deref().unwrap_or_default().to_lowercase();
+        SECURITY_KEYS.iter().any(|part| value.contains(part))
+    }));
+    let security = json!({
+        "settings": cluster.security.fingerprint_fields(),
+        "config": keys_containing(&SECURITY_KEYS),
+        "env": security_variables,
+        "serviceAccountName": pod.service_account_name,
+    });
+
+    let is_broker = component == ClusterComponent::Broker;
+    let membership = json!({
+        "mode": is_broker.then_some(cluster.mode),
+        "hasFailover": cluster.failover.is_wanted(),
+        "migration": cluster.broker.migration.as_ref().map(|migration| &migration.spec),
+    });
+    let store_format = json!({"config": keys_containing(&STORE_FORMAT_KEYS)});
+
+    BTreeMap::from([
+        ("security".to_owned(), fingerprint(&security)),
+        ("membership".to_owned(), fingerprint(&membership)),
+        ("store format".to_owned(), fingerprint(&store_format)),
+    ])
+}
+
+/// Returns the pools of all broker groups. Consecutive groups with the same pool share one entry.
+fn revertible_pools(cluster: &ValidatedClusterSpec) -> Vec<RevertiblePool> {
+    let mut pools: Vec<RevertiblePool> = Vec::new();
+    for (group, pool) in &cluster.broker.groups {
+        match pools.last_mut() {
+            Some(last)
+                if last.name == pool.name
+                    && last.settings == pool.pod_settings
+                    && last.storage_class_name == pool.storage_class_name =>
+            {
+                last.groups.insert(*group);
+            }
+            _ => pools.push(RevertiblePool {
+                name: pool.name.clone(),
+                groups: BTreeSet::from([*group]),
+                settings: pool.pod_settings.clone(),
+                storage_class_name: pool.storage_class_name.clone(),
+            }),
+        }
+    }
+    pools
 }
 
 /// A pod that does not work.
@@ -257,32 +317,48 @@ struct PodFailure<'a> {
     why: String,
     /// How long it may take to recover, in seconds.
     deadline: i64,
+    /// Whether the server never started, for example for lack of a Secret, of quota or of a node.
     has_external_cause: bool,
 }
 
-/// Follows a change of the pods through one plan.
+impl PodFailure<'_> {
+    /// Whether the pod fails because its node cannot pull an image.
+    fn is_pull_failure(&self) -> bool {
+        let trouble = self.pod.and_then(|pod| pod.trouble.as_deref());
+        trouble.is_some_and(|trouble| {
+            PULL_FAILURES
+                .iter()
+                .any(|reason| trouble.starts_with(reason))
+        })
+    }
+}
+
+/// Watches a change of the pods for failures during one reconcile, and starts and ends rollbacks.
 pub(super) struct RolloutGuard {
     record: RolloutRecord,
-    /// What a rollback is valid for: this object and generation. Local clusters have no
-    /// generation, so the spec's fingerprints count, too.
+    /// A fingerprint of this object and its generation. A rollback is valid only within its scope.
+    /// Local clusters have no generation, so the fingerprints of the spec are included too.
     scope: String,
     /// See [`Rollback::images`].
     images: String,
     /// The settings of the spec, in the order of [`COMPONENTS`].
-    wanted: [RevertibleSettings; 2],
-    /// The fingerprint with which a send check is recorded.
+    desired: [RevertibleSettings; 2],
+    /// The fingerprint of the brokers' spec, which is recorded with each passed send check.
     brokers_spec: String,
-    /// The pods that end well when the cause of the rollback is gone.
+    /// The pods that succeed once the cause of the rollback is gone.
     start_checks: Vec<Pod>,
 }
 
 impl RolloutGuard {
-    /// Gives `cluster` the last good settings where a rollback is in effect.
+    /// Loads the rollout record, and ends the rollbacks that no longer apply. Then gives `cluster`
+    /// the last good settings of each component that is still rolled back.
     pub(super) fn recall(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) -> Self {
-        let name_servers = observed.records.get(&names::name_server(&cluster.name));
-        let mut record = name_servers.map_or_else(|| kept_rollout(observed), |r| r.rollout.clone());
-        let wanted = COMPONENTS.map(|component| RevertibleSettings::of(cluster, component));
-        let images = config_hash(format!("{} {}", wanted[0].image, wanted[1].image).as_bytes());
+        let record = match observed.records.get(&names::name_server(&cluster.name)) {
+            Some(name_servers) => name_servers.rollout.clone(),
+            None => kept_rollout(observed),
+        };
+        let desired = COMPONENTS.map(|component| RevertibleSettings::of(cluster, component));
+        let images = config_hash(format!("{} {}", desired[0].image, desired[1].image).as_bytes());
         let scope = fingerprint(&json!({
             "uid": cluster.uid,
             "generation": cluster.generation,
@@ -290,63 +366,109 @@ impl RolloutGuard {
             "brokerSpec": cluster.asked.broker,
             "overrides": cluster.asked.overrides,
         }));
-        for ((own, component), wanted) in record.components.iter_mut().zip(COMPONENTS).zip(&wanted)
-        {
-            // The images of another operator are an update, which may have to wait.
+        let mut guard = Self {
+            record,
+            scope,
+            images,
+            desired,
+            brokers_spec: String::new(),
+            start_checks: Vec::new(),
+        };
+
+        guard.end_superseded_rollbacks(observed);
+        guard.retry_if_cause_is_gone(cluster, observed);
+        guard.apply_rollbacks(cluster);
+
+        // A rollback changes the fingerprint of the spec, so send checks are compared afterwards.
+        cluster.rollout.send_failures = send_check::failures(cluster, observed, &guard.record);
+        guard.brokers_spec.clone_from(&cluster.asked.broker);
+        guard
+    }
+
+    /// Ends the rollbacks that were made for another spec, or for the images of another operator
+    /// version.
+    fn end_superseded_rollbacks(&mut self, observed: &ObservedCluster) {
+        let components = self.record.components.iter_mut().zip(COMPONENTS);
+        for ((record, component), desired) in components.zip(&self.desired) {
+            // The images of another operator version are an update, which may have to wait.
             let may_update = observed.takes_update
-                || own
+                || record
                     .last_good
                     .as_ref()
-                    .is_some_and(|good| good.is_same_as(wanted));
-            let ends =
-                |old: &mut Rollback| old.scope != scope || old.images != images && may_update;
-            let has_ended = own.rollback.take_if(ends).is_some();
-            let mut pods = observed.pods.iter().filter(|pod| is_of(component, pod));
-            if has_ended && pods.any(crashes) {
-                // The new settings may be the repair, and this pod has not tried them yet.
-                own.last_good = None;
+                    .is_some_and(|good| good.is_same_as(desired));
+            let is_superseded = record.rollback.as_ref().is_some_and(|rollback| {
+                rollback.scope != self.scope || (rollback.images != self.images && may_update)
+            });
+            if !is_superseded {
+                continue;
+            }
+            record.rollback = None;
+
+            // The new settings may be the repair, and a pod that still crashes has not tried them
+            // yet. Without last good settings, its crash cannot start another rollback.
+            let mut pods = observed
+                .pods
+                .iter()
+                .filter(|pod| belongs_to(component, pod));
+            if pods.any(crashes) {
+                record.last_good = None;
             }
         }
-        record.retried_scope.take_if(|old| *old != scope);
-        let mut start_checks = start_checks(cluster, &record, &wanted).unwrap_or_default();
+
+        self.record
+            .retried_scope
+            .take_if(|scope| *scope != self.scope);
+    }
+
+    /// Ends all rollbacks if their start checks have passed, so that the spec is tried once more.
+    /// Otherwise keeps the start checks that have to run.
+    fn retry_if_cause_is_gone(
+        &mut self,
+        cluster: &ValidatedClusterSpec,
+        observed: &ObservedCluster,
+    ) {
+        let checks = start_checks(cluster, &self.record, &self.desired).unwrap_or_default();
         let has_passed = |pod: &Pod| {
             let check = observed.image_checks.get(&pod.name_any());
             check.is_some_and(|check| check.outcome == Some(Ok(())))
         };
-        if !start_checks.is_empty() && start_checks.iter().all(has_passed) {
-            start_checks.clear();
-            record.retried_scope = Some(scope.clone());
-            for own in &mut record.components {
-                own.rollback = None;
-            }
+        if checks.is_empty() || !checks.iter().all(has_passed) {
+            self.start_checks = checks;
+            return;
         }
-        for (index, own) in record.components.iter().enumerate() {
-            let (Some(good), findings) = (&own.last_good, &mut cluster.rollout) else {
-                continue;
-            };
-            if let Some(rollback) = &own.rollback {
-                findings.failed_pods.extend(rollback.uid.clone());
-                findings.is_rolled_back = true;
-                findings.has_bad_settings |= !good.differs_only_in_images(&wanted[index]);
-                good.clone().restore(cluster, COMPONENTS[index]);
-            }
-        }
-        cluster.rollout.send_failures = send_check::failures(cluster, observed, &record);
-        Self {
-            record,
-            scope,
-            images,
-            wanted,
-            brokers_spec: cluster.asked.broker.clone(),
-            start_checks,
+
+        self.record.retried_scope = Some(self.scope.clone());
+        for record in &mut self.record.components {
+            record.rollback = None;
         }
     }
 
-    /// The update that would end a rollback, if this operator has other images than those that failed.
+    /// Gives `cluster` the last good settings of each component that is rolled back.
+    fn apply_rollbacks(&self, cluster: &mut ValidatedClusterSpec) {
+        let components = self.record.components.iter().zip(COMPONENTS);
+        for ((record, component), desired) in components.zip(&self.desired) {
+            let (Some(good), Some(rollback)) = (&record.last_good, &record.rollback) else {
+                continue;
+            };
+
+            let findings = &mut cluster.rollout;
+            findings.failed_pods.extend(rollback.uid.clone());
+            findings.is_rolled_back = true;
+            findings.has_bad_settings |= !good.differs_only_in_images(desired);
+            good.clone().restore(cluster, component);
+        }
+    }
+
+    /// Returns the update that would end a rollback, if this operator version has other images than
+    /// those that failed.
     pub(super) fn pending_update(&self, cluster: &ValidatedClusterSpec) -> Option<PendingUpgrade> {
-        let mut rollbacks = self.record.components.iter().flat_map(|own| &own.rollback);
+        let mut rollbacks = self
+            .record
+            .components
+            .iter()
+            .flat_map(|component| &component.rollback);
         rollbacks
-            .any(|old| old.images != self.images)
+            .any(|rollback| rollback.images != self.images)
             .then(|| PendingUpgrade {
                 from: None,
                 to: cluster.operator_version.clone(),
@@ -356,22 +478,29 @@ impl RolloutGuard {
 
     /// The versions to which name servers and brokers can return.
     pub(super) fn last_good_versions(&self) -> [Option<AppliedVersion>; 2] {
-        self.record.components.each_ref().map(|own| {
-            own.last_good_version
-                .clone()
-                .filter(|_| !own.has_run_other_image)
+        self.record.components.each_ref().map(|component| {
+            if component.has_run_other_image {
+                None
+            } else {
+                component.last_good_version.clone()
+            }
         })
     }
 
     /// Whether all pods of a component were healthy with this image.
     pub(super) fn is_good(&self, image: &str) -> bool {
-        let mut good = self.record.components.iter().flat_map(|own| &own.last_good);
-        good.any(|settings| {
+        let mut good_settings = self
+            .record
+            .components
+            .iter()
+            .flat_map(|component| &component.last_good);
+        good_settings.any(|settings| {
             settings.image == image || settings.tools_image.as_deref() == Some(image)
         })
     }
 
-    /// Records what is good and what has failed, and says what the user has to know.
+    /// Records which settings work and which have failed, and starts rollbacks. Returns the
+    /// refusals that tell the user about rollbacks, and about failures that cannot be rolled back.
     pub(super) fn review(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -379,72 +508,69 @@ impl RolloutGuard {
         objects: &DesiredKubeObjects,
         roll: &RollingRestartPlan,
     ) -> Vec<RejectedSpecChange> {
-        let mut refusals = Vec::new();
-        let passed = send_check::passed(observed).map(|group| (group, self.brokers_spec.clone()));
-        self.record.passed.extend(passed);
+        let passed_groups =
+            send_check::passed(observed).map(|group| (group, self.brokers_spec.clone()));
+        self.record.passed.extend(passed_groups);
+
         let remedy = if self.start_checks.is_empty() {
             "correct the spec; each change of it is tried once"
         } else {
             "correct the spec, or remove the cause; the spec is tried again when it changes, or when a pod with its settings can start beside the servers"
         };
-        let mut earlier: Option<Rollback> = None;
+
+        let mut refusals = Vec::new();
+        let mut previous_rollback: Option<Rollback> = None;
         let components = self.record.components.iter_mut().zip(COMPONENTS);
-        for ((own, component), wanted) in components.zip(&self.wanted) {
+        for ((record, component), desired) in components.zip(&self.desired) {
             let state = ComponentState {
                 cluster,
                 observed,
                 roll,
                 component,
             };
+
             if let Some(applied) = state.applied_settings(objects) {
+                // Passed send checks are remembered only for the duration of a rolling restart.
                 if component == ClusterComponent::Broker && state.is_settled() {
                     self.record.passed.clear();
                 }
-                // While an update waits, the pods keep an older default image.
-                let current = RevertibleSettings {
-                    image: applied.image().unwrap_or(&wanted.image).to_owned(),
-                    tools_image: wanted
-                        .tools_image
-                        .as_ref()
-                        .map(|_| applied.tools_image.clone()),
-                    ..wanted.clone()
-                };
+
                 // Brokers do not try their part of a change that has failed in the name servers.
-                let is_revertible = |good: &RevertibleSettings| {
-                    !good.is_same_as(&current)
-                        && good
-                            .irreversible_change(&current, own.has_run_other_image)
-                            .is_none()
-                };
-                if own.rollback.is_none() && own.last_good.as_ref().is_some_and(is_revertible) {
-                    own.rollback.clone_from(&earlier);
+                let current = desired.with_applied_images(applied);
+                if record.rollback.is_none() && record.can_roll_back(&current) {
+                    record.rollback.clone_from(&previous_rollback);
                 }
-                if own.rollback.is_none() {
-                    refusals.extend(own.review(
+                if record.rollback.is_none() {
+                    refusals.extend(record.review(
                         &state,
                         current,
                         applied,
-                        [&self.scope, &self.images],
+                        &self.scope,
+                        &self.images,
                     ));
                 }
             } else {
-                own.suspect = None;
+                record.suspect = None;
             }
-            earlier.clone_from(&own.rollback);
-            refusals.extend(own.rollback.iter().map(|rollback| RejectedSpecChange {
-                reason: RefusalReason::RolledBack,
-                message: format!(
-                    "the {} return to their last good settings, because {}. Remedy: {remedy}",
-                    state.noun(),
-                    rollback.why
-                ),
-            }));
+
+            if let Some(rollback) = &record.rollback {
+                refusals.push(RejectedSpecChange {
+                    reason: RefusalReason::RolledBack,
+                    message: format!(
+                        "the {} return to their last good settings, because {}. Remedy: {remedy}",
+                        state.noun(),
+                        rollback.why
+                    ),
+                });
+            }
+            previous_rollback.clone_from(&record.rollback);
         }
         refusals
     }
 
-    /// Adds the record to the objects, and returns the pods that check whether the cause of a
-    /// rollback is gone. These wait until the servers run, because they might take their room.
+    /// Adds the rollout record to `objects`, and returns the pods that check whether the cause of a
+    /// rollback is gone. These pods are created only once the servers run, because they might
+    /// otherwise take the resources that the servers need.
     pub(super) fn finish(
         self,
         cluster: &ValidatedClusterSpec,
@@ -462,125 +588,161 @@ impl RolloutGuard {
     }
 }
 
-/// What the volumes of a cluster that is applied again tell about its last good versions.
+/// Returns the rollout record of a recreated cluster, which has only the last good versions from
+/// its retained claims.
 fn kept_rollout(observed: &ObservedCluster) -> RolloutRecord {
     let mut record = RolloutRecord::default();
-    let kept = observed.kept_claim_record().into_iter();
-    for (own, kept) in record
-        .components
-        .iter_mut()
-        .zip(kept.flat_map(|kept| kept.versions))
-    {
-        own.last_good_version = kept.last_good;
+    if let Some(claim_record) = observed.kept_claim_record() {
+        for (component, versions) in record.components.iter_mut().zip(claim_record.versions) {
+            component.last_good_version = versions.last_good;
+        }
     }
     record
 }
 
-/// One pod for each component that is rolled back; `None` if the spec is not tried again.
-/// `cluster` still has the `wanted` settings.
+/// Returns one start check pod for each component that is rolled back, or `None` if the spec is not
+/// to be tried again. `cluster` must still have the `desired` settings.
 fn start_checks(
     cluster: &ValidatedClusterSpec,
     record: &RolloutRecord,
-    wanted: &[RevertibleSettings; 2],
+    desired: &[RevertibleSettings; 2],
 ) -> Option<Vec<Pod>> {
-    // A check cannot see every cause, and each failed attempt stops a server for minutes.
+    // The spec is retried only once, because a check cannot detect every cause, and each failed
+    // attempt stops a server for minutes.
     if cluster.skip_image_check || record.retried_scope.is_some() {
         return None;
     }
+
     let mut pods = Vec::new();
-    for (own, wanted) in record.components.iter().zip(wanted) {
-        let Some((rollback, good)) = own.rollback.as_ref().zip(own.last_good.as_ref()) else {
+    for (component, settings) in record.components.iter().zip(desired) {
+        let (Some(rollback), Some(good)) = (&component.rollback, &component.last_good) else {
             continue;
         };
         if !rollback.has_external_cause {
             return None;
         }
-        let first = || {
-            let pool = wanted.pools.first()?;
-            Some((*pool.groups.first()?, [&pool.settings; 2]))
-        };
-        let (set, good, wanted) = match good.changed_group(wanted).or_else(first) {
-            None => (
-                names::name_server(&cluster.name),
-                good.clone(),
-                wanted.clone(),
-            ),
-            Some((group, [old, new])) => {
-                let set = names::broker_group(&cluster.name, group);
-                (set, good.in_pool(old), wanted.in_pool(new))
-            }
-        };
-        let template = build(cluster).records.remove(&set)?.applied.template;
-        pods.push(start_check_pod(cluster, &template, &wanted, &good));
+        pods.push(start_check(cluster, good, settings)?);
     }
     Some(pods)
 }
 
+/// Returns the pod that checks whether a server can start with the `desired` settings.
+///
+/// For brokers, it imitates the first group whose pool settings have changed, or else the first
+/// group.
+fn start_check(
+    cluster: &ValidatedClusterSpec,
+    good: &RevertibleSettings,
+    desired: &RevertibleSettings,
+) -> Option<Pod> {
+    let first_group = || {
+        let pool = desired.pools.first()?;
+        Some((*pool.groups.first()?, [&pool.settings; 2]))
+    };
+    let (set, old_settings, new_settings) = match good.changed_group(desired).or_else(first_group) {
+        Some((group, [old_pool, new_pool])) => {
+            let set = names::broker_group(&cluster.name, group);
+            (set, good.in_pool(old_pool), desired.in_pool(new_pool))
+        }
+        // Only the name servers have no pools.
+        None => (
+            names::name_server(&cluster.name),
+            good.clone(),
+            desired.clone(),
+        ),
+    };
+
+    let template = build(cluster).records.remove(&set)?.applied.template;
+    Some(start_check_pod(
+        cluster,
+        &template,
+        &new_settings,
+        &old_settings,
+    ))
+}
+
 impl ComponentRolloutRecord {
-    /// Returns the refusal if a pod fails and nothing may be rolled back.
+    /// Whether there are last good settings that differ from `current`, and to which a rollback may
+    /// return.
+    fn can_roll_back(&self, current: &RevertibleSettings) -> bool {
+        self.last_good.as_ref().is_some_and(|good| {
+            !good.is_same_as(current)
+                && good
+                    .irreversible_change(current, self.has_run_other_image)
+                    .is_none()
+        })
+    }
+
+    /// Records the `current` settings as good if the component works with them, or starts a
+    /// rollback if a pod fails because of them. Returns a refusal if that failure must not be
+    /// rolled back.
+    ///
+    /// `scope` and `images` are stored in a new [`Rollback`].
     fn review(
         &mut self,
         state: &ComponentState<'_>,
         current: RevertibleSettings,
         applied: &AppliedPodSettings,
-        [scope, images]: [&str; 2],
+        scope: &str,
+        images: &str,
     ) -> Option<RejectedSpecChange> {
-        let suspect = self.suspect.take();
+        let previous_suspect = self.suspect.take();
         if state.is_settled() {
-            let text = serde_json::to_string(&current).ok();
-            let fits = text.is_some_and(|text| text.len() <= MAX_SETTINGS_BYTES);
-            *self = Self {
-                last_good: fits.then_some(current),
-                last_good_version: Some(applied.version()),
-                ..Self::default()
-            };
+            self.record_as_good(current, applied);
             return None;
         }
+
+        // A server that responds with another image may already have written to its store.
         let pods = state.pods();
-        let mut changed = pods.iter().filter_map(|wanted| state.current_pod(wanted));
-        self.has_run_other_image |= self.last_good_version.as_ref()?.image.as_deref()
-            != applied.image()
-            && changed.any(|pod| pod.server.is_some());
+        let has_other_image = self.last_good_version.as_ref()?.image.as_deref() != applied.image();
+        let mut updated_pods = pods.iter().filter_map(|desired| state.current_pod(desired));
+        self.has_run_other_image |= has_other_image && updated_pods.any(|pod| pod.server.is_some());
+
         let good = self.last_good.as_ref()?;
-        let needs_other_room = good.resources != current.resources
+        let may_affect_scheduling = good.resources != current.resources
             || good.pod != current.pod
             || good.changed_group(&current).is_some();
-        let failure = state.failure(&pods, needs_other_room)?;
-        let trouble = failure.pod.and_then(|pod| pod.trouble.as_deref());
-        let is_pull =
-            trouble.is_some_and(|detail| PULL_FAILURES.iter().any(|r| detail.starts_with(r)));
-        if is_pull && good.image == current.image && good.pod == current.pod {
-            // The last good settings need the same images from the same registry.
+        let failure = state.failure(&pods, may_affect_scheduling)?;
+
+        // A rollback does not help if it needs the same images from the same registry.
+        let is_pull_failure = failure.is_pull_failure();
+        if is_pull_failure && good.image == current.image && good.pod == current.pod {
             return None;
         }
+        // Nor does it help if the pod fails with the last good settings. After a crash, these no
+        // longer count as good, so the next settings get all the time they need.
         if good.is_same_as(&current) {
-            // These settings are not good either, so the next ones get all the time they need.
             if failure.pod.is_some_and(crashes) {
                 self.last_good = None;
             }
             return None;
         }
+
+        // Give the pod until its deadline to recover.
         let now = state.observed.now.as_second();
-        let since = suspect
-            .filter(|(name, _)| *name == failure.name)
-            .map_or(now, |(_, since)| since);
+        let failing_since = match previous_suspect {
+            Some((name, since)) if name == failure.name => since,
+            _ => now,
+        };
         if failure.deadline > 0 {
-            self.suspect = Some((failure.name, since));
+            self.suspect = Some((failure.name, failing_since));
         }
-        if now - since < failure.deadline {
+        if now - failing_since < failure.deadline {
             return None;
         }
-        if let Some(what) = good.irreversible_change(&current, self.has_run_other_image) {
+
+        if let Some(setting) = good.irreversible_change(&current, self.has_run_other_image) {
             return Some(RejectedSpecChange {
                 reason: RefusalReason::RollbackRefused,
                 message: format!(
-                    "{}. The change stops here, and it is not rolled back because it may concern {what}. Remedy: remove the cause, or correct the spec",
+                    "{}. The change stops here, and it is not rolled back because it may concern {setting}. Remedy: remove the cause, or correct the spec",
                     failure.why
                 ),
             });
         }
+
         let lacks_pull_secret =
-            is_pull && good.pod.image_pull_secrets != current.pod.image_pull_secrets;
+            is_pull_failure && good.pod.image_pull_secrets != current.pod.image_pull_secrets;
         self.suspect = None;
         self.rollback = Some(Rollback {
             scope: scope.to_owned(),
@@ -591,13 +753,25 @@ impl ComponentRolloutRecord {
         });
         None
     }
+
+    /// Resets the record, with `settings` as the last good settings unless they are too large to
+    /// store.
+    fn record_as_good(&mut self, settings: RevertibleSettings, applied: &AppliedPodSettings) {
+        let fits =
+            serde_json::to_string(&settings).is_ok_and(|text| text.len() <= MAX_SETTINGS_BYTES);
+        *self = Self {
+            last_good: fits.then_some(settings),
+            last_good_version: Some(applied.version()),
+            ..Self::default()
+        };
+    }
 }
 
-fn is_of(component: ClusterComponent, pod: &ObservedPod) -> bool {
+fn belongs_to(component: ClusterComponent, pod: &ObservedPod) -> bool {
     names::group_of(&pod.name).is_some() == (component == ClusterComponent::Broker)
 }
 
-/// Whether a pod has a node, and its server ends or cannot be started there.
+/// Whether a pod has a node, but its server exits or cannot be started there.
 fn crashes(pod: &ObservedPod) -> bool {
     let is_crash = |trouble: &String| !NOT_CRASHES.iter().any(|reason| trouble.starts_with(reason));
     !pod.terminating
@@ -622,16 +796,18 @@ impl<'a> ComponentState<'a> {
         }
     }
 
+    /// The pods that the component should have, without the brokers that are about to be removed.
     fn pods(&self) -> Vec<DesiredPod> {
         let mut pods = desired_pods(self.cluster);
-        pods.retain(|wanted| {
-            wanted.component == self.component && !is_surplus_member(self.cluster, &wanted.pod)
+        pods.retain(|desired| {
+            desired.component == self.component && !is_surplus_member(self.cluster, &desired.pod)
         });
         pods
     }
 
-    /// The settings of the first StatefulSet, if Kubernetes has the templates and files of this
-    /// plan already. Before that, the pods say nothing about them.
+    /// Returns the settings of the component's first StatefulSet, if Kubernetes already has the
+    /// templates and config files of this plan. Before that, the state of the pods says nothing
+    /// about these settings.
     fn applied_settings<'b>(
         &self,
         objects: &'b DesiredKubeObjects,
@@ -639,10 +815,11 @@ impl<'a> ComponentState<'a> {
         if self.cluster.rollout.image_check.is_some() {
             return None;
         }
+
         let sets = objects.stateful_sets.iter().filter(|set| {
             set.labels().get(LABEL_COMPONENT).map(String::as_str) == Some(self.component.as_str())
         });
-        let mut first = None;
+        let mut first_settings = None;
         for name in sets.map(|set| set.name_any()) {
             self.observed.stateful_set(&name)?;
             let planned = &objects.records.get(&name)?.applied;
@@ -650,9 +827,9 @@ impl<'a> ComponentState<'a> {
             if live.template != planned.template || live.config_hashes != planned.config_hashes {
                 return None;
             }
-            first = first.or(Some(planned));
+            first_settings = first_settings.or(Some(planned));
         }
-        first
+        first_settings
     }
 
     fn is_outdated(&self, pod: &str) -> bool {
@@ -662,75 +839,95 @@ impl<'a> ComponentState<'a> {
             .any(|outdated| outdated.pod == pod)
     }
 
-    /// The whole cluster works, and all pods of the component have the current settings. An ignored
-    /// pod that was not ready before proves nothing about them, if there are others.
+    /// Whether the whole cluster works, and all pods of the component have the current settings.
+    ///
+    /// An ignored pod that is not ready proves nothing about the settings, so it is left out unless
+    /// all pods are like that.
     fn is_settled(&self) -> bool {
-        let counts = |wanted: &DesiredPod| {
+        let is_meaningful = |desired: &DesiredPod| {
             self.observed
-                .pod(&wanted.pod)
+                .pod(&desired.pod)
                 .is_none_or(|pod| pod.ready || !pod.ignored)
         };
         let is_current = || {
             let mut pods = self.pods();
-            if pods.iter().any(counts) {
-                pods.retain(counts);
+            if pods.iter().any(is_meaningful) {
+                pods.retain(is_meaningful);
             }
-            !pods.iter().any(|wanted| self.is_outdated(&wanted.pod))
+            !pods.iter().any(|desired| self.is_outdated(&desired.pod))
         };
+
         self.roll.waiting.is_empty()
             && self.cluster.rollout.send_failures.is_empty()
             && (self.roll.outdated.is_empty() || is_current())
     }
 
-    /// The pod, unless it is known to have older settings.
-    fn current_pod(&self, wanted: &DesiredPod) -> Option<&'a ObservedPod> {
-        let revision = target_revision(self.observed.stateful_set(&wanted.stateful_set))?;
-        let pod = self.observed.pod(&wanted.pod)?;
+    /// Returns the observed pod, unless it is known to have older settings.
+    fn current_pod(&self, desired: &DesiredPod) -> Option<&'a ObservedPod> {
+        let revision = target_revision(self.observed.stateful_set(&desired.stateful_set))?;
+        let pod = self.observed.pod(&desired.pod)?;
         (pod.revision == Some(revision) && !self.is_outdated(&pod.name)).then_some(pod)
     }
 
-    /// The clearest sign that the current settings do not work. A pod that does not even start
-    /// counts only if it `needs_other_room` than before.
-    fn failure(&self, pods: &[DesiredPod], needs_other_room: bool) -> Option<PodFailure<'a>> {
-        let of_pod = |wanted: &DesiredPod| {
-            let name = &wanted.pod;
-            let pod = self.current_pod(wanted);
-            let trouble = pod.and_then(|pod| pod.trouble.as_ref());
-            let detail = trouble
-                .or(self.observed.events.get(name))
-                .map(|detail| format!(": {detail}"));
-            let detail = detail.unwrap_or_default();
-            let is_pending = self.observed.pod(name).is_none()
-                || pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);
-            let sends = self.cluster.rollout.send_failures.get(&wanted.group);
-            let sends =
-                sends.filter(|_| self.component == ClusterComponent::Broker && pod.is_some());
-            let (why, deadline, has_external_cause) = if pod.is_some_and(crashes) {
-                (
-                    format!("{name} cannot run with the new settings{detail}"),
-                    0,
-                    trouble.is_some_and(|trouble| trouble.starts_with(CONFIG_ERROR)),
-                )
-            } else if is_pending && needs_other_room {
-                (
-                    format!("{name} does not start with the new settings{detail}"),
-                    START_DEADLINE_SECONDS,
-                    true,
-                )
-            } else {
-                (sends?.why.clone(), SEND_DEADLINE_SECONDS, false)
-            };
-            Some(PodFailure {
+    /// Returns the clearest sign that the current settings do not work, which is the failure with
+    /// the shortest deadline.
+    ///
+    /// A pod that stays pending is a failure only if the change `may_affect_scheduling`.
+    fn failure(&self, pods: &[DesiredPod], may_affect_scheduling: bool) -> Option<PodFailure<'a>> {
+        pods.iter()
+            .filter_map(|desired| self.pod_failure(desired, may_affect_scheduling))
+            .min_by_key(|failure| failure.deadline)
+    }
+
+    /// Returns how one pod fails with the current settings: it crashes, stays pending, or belongs
+    /// to a group that fails its send check.
+    fn pod_failure(
+        &self,
+        desired: &DesiredPod,
+        may_affect_scheduling: bool,
+    ) -> Option<PodFailure<'a>> {
+        let name = &desired.pod;
+        let pod = self.current_pod(desired);
+        let trouble = pod.and_then(|pod| pod.trouble.as_ref());
+        let detail = trouble
+            .or(self.observed.events.get(name))
+            .map(|detail| format!(": {detail}"))
+            .unwrap_or_default();
+
+        if pod.is_some_and(crashes) {
+            return Some(PodFailure {
                 name: name.clone(),
                 pod,
-                why,
-                deadline,
-                has_external_cause,
-            })
-        };
-        pods.iter()
-            .filter_map(of_pod)
-            .min_by_key(|failure| failure.deadline)
+                why: format!("{name} cannot run with the new settings{detail}"),
+                deadline: 0,
+                has_external_cause: trouble
+                    .is_some_and(|trouble| trouble.starts_with(CONFIG_ERROR)),
+            });
+        }
+
+        let is_pending = self.observed.pod(name).is_none()
+            || pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);
+        if is_pending && may_affect_scheduling {
+            return Some(PodFailure {
+                name: name.clone(),
+                pod,
+                why: format!("{name} does not start with the new settings{detail}"),
+                deadline: START_DEADLINE_SECONDS,
+                has_external_cause: true,
+            });
+        }
+
+        if self.component != ClusterComponent::Broker || pod.is_none() {
+            return None;
+        }
+        let send_failure = self.cluster.rollout.send_failures.get(&desired.group)?;
+        Some(PodFailure {
+            name: name.clone(),
+            pod,
+            why: send_failure.why.clone(),
+            deadline: SEND_DEADLINE_SECONDS,
+            has_external_cause: false,
+        })
     }
 }
 

@@ -1,20 +1,22 @@
 //! Decides which pods restart now: classifies each pod, and then chooses.
 //!
 //! Order of a rolling restart:
-//! 1. Pods that are outdated and not ready: they serve nobody, and the new settings may repair
+//! 1. Pods that are outdated and not ready: they serve no client, and the new settings may repair
 //!    them. But if a pod of the same kind is unhealthy *with* the new settings, no other pod
-//!    restarts, so that a bad change stops at one pod. Brokers also wait for healthy name servers:
-//!    without one they are unready, yet still serve.
-//! 2. Name servers, then one broker group after the other. Within a group: brokers that are behind,
-//!    then slaves and followers from the highest ordinal down, and the master last. An elected
-//!    leader is last even if it is not ready.
+//!    restarts, so that a bad change stops at one pod. Brokers also wait for healthy name servers,
+//!    because a broker without a name server is not ready but still serves clients.
+//! 2. Name servers, then one broker group after the other. Within a group, brokers that lag behind
+//!    come first, then slaves and followers from the highest ordinal down, and the master last. An
+//!    elected leader is last even if it is not ready.
 //!
-//! A ready pod restarts only when it is its turn. If it does not answer the operator, it may still
-//! serve clients. A broker is healthy when it is registered and has caught up with its master; so a
-//! master restarts only when others have all its messages. Invariant: no restart leaves a dledger
-//! group without a majority of members that are up and caught up. With failover, a master hands
-//! over before it restarts; only while failover is turned on or off do several brokers of a group
-//! restart together.
+//! A ready pod restarts only when it is its turn, because it may serve clients even if it does not
+//! respond to the operator. A broker is healthy when it is registered and has caught up with its
+//! master, so a master restarts only when the others have all its messages. With failover, a master
+//! hands over before it restarts. Several brokers of a group restart together only while failover
+//! is being turned on or off.
+//!
+//! Invariant: no restart leaves a dledger group without a majority of members that are up and
+//! caught up.
 
 use super::gate::{GatedStep, SafetyGate, StepBlocker, StepRisk};
 use super::group::ObservedBrokerGroup;
@@ -28,8 +30,9 @@ use crate::api::BrokerStatusRole;
 use crate::build::{ClusterComponent, DesiredKubeObjects, configured_role};
 use crate::validate::ValidatedClusterSpec;
 
+/// The next step of a rolling restart.
 pub(super) struct RollingRestartPlan {
-    /// At most one pod of each StatefulSet.
+    /// The pods to restart now, at most one of each StatefulSet.
     pub(super) restarts: Vec<PodRestart>,
     pub(super) outdated: Vec<OutdatedPod>,
     pub(super) waiting: Waits,
@@ -48,15 +51,16 @@ enum PodRestartState {
     Forced(PodRestart),
     /// It restarts when it is its turn.
     Due(PodRestart),
-    /// It is due, but ignored, and other pods come first.
+    /// Its restart is due, but the pod is ignored, and other pods come first.
     Deferred,
 }
 
+/// A pod that should exist, with its health and its part in the rolling restart.
 struct ClassifiedPod<'a> {
-    wanted: DesiredPod,
+    desired: DesiredPod,
     pod: Option<&'a ObservedPod>,
     group: Option<&'a ObservedBrokerGroup>,
-    /// A pod that is ignored counts as healthy.
+    /// Why the pod is unhealthy. A pod that is ignored counts as healthy.
     unhealthy: Option<UnhealthyPod>,
     is_master: bool,
     state: PodRestartState,
@@ -64,14 +68,28 @@ struct ClassifiedPod<'a> {
 
 impl ClassifiedPod<'_> {
     fn is_broker(&self) -> bool {
-        self.wanted.component == ClusterComponent::Broker
+        self.desired.component == ClusterComponent::Broker
     }
 
     fn availability(&self) -> Option<PodAvailability> {
         Some(self.unhealthy.as_ref()?.availability)
     }
 
-    /// Its restart, if that is due and the pod serves nobody.
+    /// Returns the pod as an outdated pod, if it has to restart.
+    fn as_outdated(&self) -> Option<OutdatedPod> {
+        match &self.state {
+            PodRestartState::Blocked(restart, _)
+            | PodRestartState::Forced(restart)
+            | PodRestartState::Due(restart) => Some(OutdatedPod {
+                pod: restart.pod.clone(),
+                why: restart.why.clone(),
+            }),
+            _ => None,
+        }
+    }
+
+    /// Returns the pod's restart if it is due and the pod serves no client, so that the restart may
+    /// repair it.
     fn repair(&self) -> Option<&PodRestart> {
         match (&self.state, self.availability()) {
             (PodRestartState::Due(restart), Some(PodAvailability::Nothing)) => Some(restart),
@@ -79,8 +97,10 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// Its restart, if that is due and the pod works. One that does not answer is neither: it may
-    /// still serve clients, and the state of its group is unknown.
+    /// Returns the pod's restart if it is due and the pod works.
+    ///
+    /// A pod that does not respond gets neither a repair nor a regular restart: it may still serve
+    /// clients, and the state of its group is unknown.
     fn regular_restart(&self) -> Option<&PodRestart> {
         match (&self.state, self.availability()) {
             (PodRestartState::Due(restart), None | Some(PodAvailability::Behind)) => Some(restart),
@@ -88,25 +108,27 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// Whether it restarts after all others. Its successor is not ignored, and would hold them back.
+    /// Whether the pod restarts after all others, because it is ignored and not ready. Its
+    /// replacement would not be ignored, and would block the other restarts.
     fn restarts_last(&self) -> bool {
         self.pod
             .is_some_and(|pod| pod.ignored && !pod.ready && pod.restart.is_none())
     }
 
-    /// A step that has begun. Nothing restarts until it is done.
+    /// Describes a step that has begun for this pod. No other pod restarts until that step has
+    /// finished.
     fn unfinished_step(&self) -> Option<String> {
         match self.state {
             PodRestartState::Away => Some(self.unhealthy.as_ref()?.why.clone()),
             PodRestartState::RevisionPending => {
-                Some(revision_pending_message(&self.wanted.stateful_set))
+                Some(revision_pending_message(&self.desired.stateful_set))
             }
             _ => None,
         }
     }
 
-    /// Why pods that work have to wait for this one. A broker that is behind serves nobody, so if
-    /// it has to restart anyway, pods before it need not wait.
+    /// Returns why working pods have to wait for this pod. A broker that lags behind serves no
+    /// client, so if it has to restart anyway, the pods before it need not wait.
     fn delays_others(&self) -> Option<&String> {
         let unhealthy = self.unhealthy.as_ref()?;
         let delays = match self.state {
@@ -117,10 +139,12 @@ impl ClassifiedPod<'_> {
         delays.then_some(&unhealthy.why)
     }
 
-    /// The same for name servers. A broker without a controller may be waiting for their restart.
+    /// Whether the name servers have to wait for this pod. They do not wait for a broker without a
+    /// controller, because that broker may itself be waiting for their restart.
     fn delays_name_servers(&self) -> bool {
         let status = self.pod.and_then(ObservedPod::failover_status);
-        self.delays_others().is_some() && status.is_none_or(|own| own.has_controller)
+        self.delays_others().is_some()
+            && status.is_none_or(|status_report| status_report.has_controller)
     }
 }
 
@@ -135,42 +159,42 @@ fn restart_order(
         .keys()
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
-    // Failover is turned off before a group shrinks, and only while all its brokers are healthy.
-    let needs_new_address = |wanted: &DesiredPod| {
+
+    // Brokers that are about to be removed take part only if they need a new address. Failover is
+    // turned off before a group shrinks, and that requires all its brokers to be healthy.
+    let needs_new_address = |desired: &DesiredPod| {
         observed
-            .pod(&wanted.pod)
+            .pod(&desired.pod)
             .is_some_and(|pod| stale_address(observed, pod).is_some())
     };
     let mut pods: Vec<DesiredPod> = desired_pods(cluster)
         .into_iter()
-        .filter(|w| !is_surplus_member(cluster, &w.pod) || needs_new_address(w))
+        .filter(|desired| !is_surplus_member(cluster, &desired.pod) || needs_new_address(desired))
         .collect();
-    // A stable sort, so that the rest of the order is kept: name servers, then group by group.
-    pods.sort_by_cached_key(|w| {
-        let group = group_of(&groups, w);
-        let master = group.and_then(|group| group.master.as_ref());
-        let is_behind = check_healthy(observed, w, group)
-            .is_err_and(|u| u.availability == PodAvailability::Behind);
-        (
-            w.component,
-            w.group,
-            w.component == ClusterComponent::Broker && master == Some(&w.pod),
-            !is_behind,
-        )
+
+    // The sort is stable, so pods with equal keys stay ordered from the highest ordinal down.
+    pods.sort_by_cached_key(|desired| {
+        let group = group_of(&groups, desired);
+        let is_master = group.is_some_and(|group| group.master.as_ref() == Some(&desired.pod));
+        let is_behind = check_healthy(observed, desired, group)
+            .is_err_and(|unhealthy| unhealthy.availability == PodAvailability::Behind);
+        (desired.component, desired.group, is_master, !is_behind)
     });
     (pods, groups)
 }
 
+/// Returns the group of a broker, or `None` for a name server.
 fn group_of<'a>(
     groups: &'a [ObservedBrokerGroup],
-    wanted: &DesiredPod,
+    desired: &DesiredPod,
 ) -> Option<&'a ObservedBrokerGroup> {
-    (wanted.component == ClusterComponent::Broker)
-        .then(|| groups.iter().find(|group| group.group == wanted.group))
-        .flatten()
+    if desired.component != ClusterComponent::Broker {
+        return None;
+    }
+    groups.iter().find(|group| group.group == desired.group)
 }
 
-/// Why a pod has to restart, if it has to.
+/// Returns why a pod has to restart, or `None` if it need not.
 fn restart_reason(
     cluster: &ValidatedClusterSpec,
     objects: &DesiredKubeObjects,
@@ -178,10 +202,12 @@ fn restart_reason(
     pod: &ObservedPod,
     revision: &str,
 ) -> Option<String> {
-    // Its container would read the old file again, but only after a growing pause.
+    // The container of a failed pod would read the restored config file by itself, but only after a
+    // growing back-off.
     if pod.trouble.is_some() && cluster.rollout.failed_pods.contains(&pod.uid) {
         return Some("it returns to the last good settings".to_owned());
     }
+
     outdated(objects, pod, revision).or_else(|| {
         let why = if pod.restart.is_some() {
             "a user asked for it"
@@ -196,118 +222,150 @@ fn restart_reason(
     })
 }
 
+/// Decides whether a pod has to restart, and whether the gate allows that now.
 fn restart_state(
     cluster: &ValidatedClusterSpec,
     objects: &DesiredKubeObjects,
     observed: &ObservedCluster,
     gate: &SafetyGate<'_>,
-    wanted: &DesiredPod,
+    desired: &DesiredPod,
 ) -> PodRestartState {
-    let Some(pod) = observed.pod(&wanted.pod).filter(|pod| !pod.terminating) else {
+    let Some(pod) = observed.pod(&desired.pod).filter(|pod| !pod.terminating) else {
         return PodRestartState::Away;
     };
-    let Some(revision) = target_revision(observed.stateful_set(&wanted.stateful_set)) else {
+    let Some(revision) = target_revision(observed.stateful_set(&desired.stateful_set)) else {
         return PodRestartState::RevisionPending;
     };
-    let replacement = pools::replaces_volume(cluster, pod)
-        .then(|| gate.check(GatedStep::ReplaceVolume(wanted, pod)));
-    let (why, may_replace) = match (
-        restart_reason(cluster, objects, observed, pod, &revision),
-        replacement,
-    ) {
+
+    let reason = restart_reason(cluster, objects, observed, pod, &revision);
+    let replacement_verdict = pools::replaces_volume(cluster, pod)
+        .then(|| gate.check(GatedStep::ReplaceVolume(desired, pod)));
+    let (why, may_replace) = match (reason, replacement_verdict) {
         (None, None) => return PodRestartState::UpToDate,
         (Some(why), None) => (why, Ok(())),
-        // A restart with its old volume may repair the pod, and the group with it.
+        // The volume cannot be replaced yet, but a restart with the old volume may repair the pod,
+        // and the group with it.
         (Some(why), Some(Err(_))) if !pod.ready => (why, Ok(())),
-        (_, Some(passed)) => (pools::RESTART_REASON.to_owned(), passed),
+        (_, Some(verdict)) => (pools::RESTART_REASON.to_owned(), verdict),
     };
+
     let is_forced = pod.restart == Some(PodRestartUrgency::Now);
     let restart = PodRestart {
         pod: pod.name.clone(),
         evict: pod.ready && !is_forced,
         uid: pod.uid.clone(),
         why,
-        stateful_set: wanted.stateful_set.clone(),
+        stateful_set: desired.stateful_set.clone(),
         revision,
     };
-    let mut passed = gate.check(GatedStep::StopPod(wanted)).and(may_replace);
-    if !is_forced && wanted.component == ClusterComponent::Broker {
-        passed = passed.and_then(|()| gate.check(GatedStep::RestartBroker(wanted, pod)));
+
+    let mut verdict = gate.check(GatedStep::StopPod(desired)).and(may_replace);
+    if !is_forced && desired.component == ClusterComponent::Broker {
+        verdict = verdict.and_then(|()| gate.check(GatedStep::RestartBroker(desired, pod)));
     }
-    match passed {
+    match verdict {
         Err(blocker) => PodRestartState::Blocked(restart, blocker),
         Ok(()) if is_forced => PodRestartState::Forced(restart),
         Ok(()) => PodRestartState::Due(restart),
     }
 }
 
-/// The first restart of a pod that serves nobody, the least harmful first: a server that cannot
-/// run, then one whose sidecar fails, then one that is not ready.
+/// Returns the next restart of a pod that serves no client.
+///
+/// The least harmful restart comes first: a server that cannot run, then a server whose sidecar
+/// fails, then a server that is not ready.
 fn next_repair<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
-    let first = |is_kind: fn(&ObservedPod) -> bool| {
+    let first_repairable = |has_symptom: fn(&ObservedPod) -> bool| {
         pods.iter()
-            .find(|own| own.repair().is_some() && own.pod.is_some_and(is_kind))
+            .find(|entry| entry.repair().is_some() && entry.pod.is_some_and(has_symptom))
     };
-    if let Some(broken) = first(|pod| pod.trouble.is_some() && pod.server.is_none()) {
+
+    if let Some(broken) = first_repairable(|pod| pod.trouble.is_some() && pod.server.is_none()) {
         return broken.repair();
     }
-    let name_servers_are_healthy = pods.iter().all(|p| p.is_broker() || p.unhealthy.is_none());
-    // If a pod is unhealthy with the new settings, more restarts of its kind would spread that.
-    let may_restart = |own: &&ClassifiedPod<'_>| {
-        let mut same_kind = pods.iter().filter(|p| p.is_broker() == own.is_broker());
-        (!own.is_broker() || name_servers_are_healthy)
-            && !same_kind
-                .any(|p| matches!(p.state, PodRestartState::UpToDate) && p.unhealthy.is_some())
-    };
-    if let Some(own) = first(|pod| pod.trouble.is_some()).filter(may_restart) {
-        return own.repair();
+
+    if let Some(troubled) = first_repairable(|pod| pod.trouble.is_some())
+        && may_repair(pods, troubled)
+    {
+        return troubled.repair();
     }
-    let unready = first(|pod| pod.trouble.is_none()).filter(may_restart)?;
-    // The leader restarts last, whether it is ready or not.
-    let followers_first = unready
-        .group
-        .is_some_and(|g| g.elected.is_some() || g.failover.is_some() && unready.is_master);
+
+    let unready = first_repairable(|pod| pod.trouble.is_none())?;
+    if !may_repair(pods, unready) {
+        return None;
+    }
+
+    // An elected leader restarts last, whether it is ready or not. So the pods that precede this
+    // one in its group come first.
+    let keeps_order = unready.group.is_some_and(|group| {
+        group.elected.is_some() || (group.failover.is_some() && unready.is_master)
+    });
+    if !keeps_order {
+        return unready.repair();
+    }
     pods.iter()
-        .take_while(|own| followers_first && own.wanted != unready.wanted)
-        .filter(|own| own.wanted.stateful_set == unready.wanted.stateful_set)
+        .take_while(|entry| entry.desired != unready.desired)
+        .filter(|entry| entry.desired.stateful_set == unready.desired.stateful_set)
         .find_map(ClassifiedPod::regular_restart)
         .or(unready.repair())
 }
 
-/// The brokers that work and restart now: the next one of a group, or of several groups.
+/// Whether an unhealthy pod whose server may still be running can restart ahead of its turn.
+fn may_repair(pods: &[ClassifiedPod<'_>], candidate: &ClassifiedPod<'_>) -> bool {
+    // A broker may be unready only because of the name servers, and still serve clients.
+    let are_name_servers_healthy = pods
+        .iter()
+        .all(|entry| entry.is_broker() || entry.unhealthy.is_none());
+    if candidate.is_broker() && !are_name_servers_healthy {
+        return false;
+    }
+
+    // If a pod is unhealthy with the new settings, more restarts of its kind would spread the
+    // problem.
+    let mut same_kind = pods
+        .iter()
+        .filter(|entry| entry.is_broker() == candidate.is_broker());
+    !same_kind
+        .any(|entry| matches!(entry.state, PodRestartState::UpToDate) && entry.unhealthy.is_some())
+}
+
+/// Returns the working brokers that restart now: the next broker of one group, or of several
+/// groups.
 fn next_brokers(
     cluster: &ValidatedClusterSpec,
     gate: &SafetyGate<'_>,
     pods: &[ClassifiedPod<'_>],
 ) -> Vec<PodRestart> {
     let mut candidates: Vec<RestartCandidate> = Vec::new();
-    let mut proven = RestartCanaryStatus::default();
-    for own in pods.iter().filter(|own| own.is_broker()) {
-        let group = own.wanted.group;
-        let is_master = own.is_master;
-        if let Some(restart) = own.regular_restart().cloned()
-            && candidates.last().is_none_or(|last| last.group != group)
-        {
+    let mut canaries = RestartCanaryStatus::default();
+    for broker in pods.iter().filter(|entry| entry.is_broker()) {
+        // The pods are sorted by group, and only the first due broker of each group is a candidate.
+        let group = broker.desired.group;
+        let has_candidate = candidates.last().is_some_and(|last| last.group == group);
+        if !has_candidate && let Some(restart) = broker.regular_restart() {
             candidates.push(RestartCandidate {
                 group,
-                is_master,
-                restart,
+                is_master: broker.is_master,
+                restart: restart.clone(),
             });
         }
-        if matches!(own.state, PodRestartState::UpToDate)
-            && own.unhealthy.is_none()
-            && own.pod.is_some_and(|pod| !pod.ignored)
-        {
-            proven.master |= is_master;
-            proven.slave |= !is_master;
+
+        let proves_new_settings = matches!(broker.state, PodRestartState::UpToDate)
+            && broker.unhealthy.is_none()
+            && broker.pod.is_some_and(|pod| !pod.ignored);
+        if proves_new_settings {
+            canaries.master |= broker.is_master;
+            canaries.slave |= !broker.is_master;
         }
     }
+
     if candidates.is_empty() {
         return Vec::new();
     }
-    parallel_restart::choose(cluster, gate, candidates, proven)
+    parallel_restart::choose(cluster, gate, candidates, canaries)
 }
 
+/// Decides which pods restart now, and what the other outdated pods wait for.
 pub(super) fn plan_rolling_restart(
     cluster: &ValidatedClusterSpec,
     objects: &DesiredKubeObjects,
@@ -315,95 +373,151 @@ pub(super) fn plan_rolling_restart(
 ) -> RollingRestartPlan {
     let gate = SafetyGate::new(cluster, observed);
     let (order, groups) = restart_order(cluster, observed);
-    let mut pods = Vec::from_iter(order.into_iter().map(|wanted| {
-        let pod = observed.pod(&wanted.pod);
-        let group = group_of(&groups, &wanted);
-        let is_ignored = pod.is_some_and(|pod| pod.ignored);
-        let role = configured_role(cluster, wanted.group, wanted.ordinal);
-        ClassifiedPod {
-            pod,
-            group,
-            unhealthy: check_healthy(observed, &wanted, group)
-                .err()
-                .filter(|_| !is_ignored),
-            is_master: group.is_some_and(|group| group.master.as_ref() == Some(&wanted.pod))
-                || role == Some(BrokerStatusRole::Master),
-            state: restart_state(cluster, objects, observed, &gate, &wanted),
-            wanted,
-        }
-    }));
-    let outdated = Vec::from_iter(pods.iter().filter_map(|own| match &own.state {
-        PodRestartState::Blocked(restart, _)
-        | PodRestartState::Forced(restart)
-        | PodRestartState::Due(restart) => Some(OutdatedPod {
-            pod: restart.pod.clone(),
-            why: restart.why.clone(),
-        }),
-        _ => None,
-    }));
-    // A group without a spare member may need the restart of its ignored one first.
-    let comes_first = |own: &ClassifiedPod<'_>| match &own.state {
-        PodRestartState::Due(_) => !own.restarts_last(),
-        PodRestartState::Blocked(_, blocker) => {
-            !own.restarts_last() && blocker.risk != StepRisk::Quorum
-        }
-        _ => false,
-    };
-    if pods.iter().any(comes_first) {
-        for own in &mut pods {
-            if own.restarts_last() && matches!(own.state, PodRestartState::Due(_)) {
-                own.state = PodRestartState::Deferred;
-            }
-        }
-    }
-    let forced = pods.iter().find_map(|own| match &own.state {
+    let mut pods: Vec<ClassifiedPod<'_>> = order
+        .into_iter()
+        .map(|desired| classify(cluster, objects, observed, &gate, &groups, desired))
+        .collect();
+
+    // Deferred pods are outdated too, so the list is made before they are deferred.
+    let outdated: Vec<OutdatedPod> = pods.iter().filter_map(ClassifiedPod::as_outdated).collect();
+    defer_ignored_pods(&mut pods);
+
+    let forced_restart = pods.iter().find_map(|entry| match &entry.state {
         PodRestartState::Forced(restart) => Some(restart),
         _ => None,
     });
-    let unfinished = pods.iter().find_map(ClassifiedPod::unfinished_step);
+    let unfinished_step = pods.iter().find_map(ClassifiedPod::unfinished_step);
     let mut delay = pods.iter().find_map(ClassifiedPod::delays_others).cloned();
-    let name_server = pods
-        .iter()
-        .filter(|own| !own.is_broker())
-        .find_map(ClassifiedPod::regular_restart)
-        .filter(|_| !pods.iter().any(ClassifiedPod::delays_name_servers));
 
-    let restarts = if forced.is_some() || unfinished.is_some() {
-        Vec::from_iter(forced.cloned())
+    let restarts = if let Some(restart) = forced_restart {
+        vec![restart.clone()]
+    } else if unfinished_step.is_some() {
+        Vec::new()
     } else if let Some(repair) = next_repair(&pods) {
         vec![repair.clone()]
-    } else if let Some(name_server) = name_server {
-        let passed = gate.check(GatedStep::RestartNameServer(&outdated));
-        delay = passed.err().map(|blocker| blocker.why);
-        Vec::from_iter(delay.is_none().then(|| name_server.clone()))
+    } else if let Some(restart) = next_name_server(&pods) {
+        // Only the gate can still delay a name server, whatever delays the brokers.
+        let verdict = gate.check(GatedStep::RestartNameServer(&outdated));
+        delay = verdict.err().map(|blocker| blocker.why);
+        if delay.is_none() {
+            vec![restart.clone()]
+        } else {
+            Vec::new()
+        }
     } else if delay.is_none() {
         next_brokers(cluster, &gate, &pods)
     } else {
         Vec::new()
     };
 
-    let blocker = |is_quorum: bool| {
-        pods.iter().find_map(|own| match &own.state {
-            PodRestartState::Blocked(_, blocker)
-                if (blocker.risk == StepRisk::Quorum) == is_quorum =>
-            {
-                Some(blocker.why.clone())
-            }
-            _ => None,
-        })
-    };
-    let wait = match (unfinished, blocker(true).filter(|_| restarts.is_empty())) {
-        // If a pod is missing for long, the message also says how many members are left.
-        (Some(step), Some(risk)) => (WaitReason::PodsNotReady, Some(format!("{step}; {risk}"))),
-        (None, Some(risk)) => (WaitReason::QuorumAtRisk, Some(risk)),
-        (step, None) => (
-            WaitReason::PodsNotReady,
-            step.or(delay).or_else(|| blocker(false)),
-        ),
-    };
+    let waiting = explain_wait(&pods, &restarts, unfinished_step, delay);
     RollingRestartPlan {
         restarts,
         outdated,
-        waiting: Waits::from_iter([wait]),
+        waiting,
     }
+}
+
+/// Determines the health of a pod and its part in the rolling restart.
+fn classify<'a>(
+    cluster: &ValidatedClusterSpec,
+    objects: &DesiredKubeObjects,
+    observed: &'a ObservedCluster,
+    gate: &SafetyGate<'_>,
+    groups: &'a [ObservedBrokerGroup],
+    desired: DesiredPod,
+) -> ClassifiedPod<'a> {
+    let pod = observed.pod(&desired.pod);
+    let group = group_of(groups, &desired);
+    let unhealthy = if pod.is_some_and(|pod| pod.ignored) {
+        None
+    } else {
+        check_healthy(observed, &desired, group).err()
+    };
+
+    let role = configured_role(cluster, desired.group, desired.ordinal);
+    let is_master = group.is_some_and(|group| group.master.as_ref() == Some(&desired.pod))
+        || role == Some(BrokerStatusRole::Master);
+
+    let state = restart_state(cluster, objects, observed, gate, &desired);
+    ClassifiedPod {
+        desired,
+        pod,
+        group,
+        unhealthy,
+        is_master,
+        state,
+    }
+}
+
+/// Defers the restarts of the pods that [restart last](ClassifiedPod::restarts_last), as long as
+/// another pod has to restart.
+fn defer_ignored_pods(pods: &mut [ClassifiedPod<'_>]) {
+    // A pod that waits for a quorum does not come first: a group without a spare member may need
+    // the restart of its ignored pod before any other.
+    let comes_first = |entry: &ClassifiedPod<'_>| match &entry.state {
+        PodRestartState::Due(_) => !entry.restarts_last(),
+        PodRestartState::Blocked(_, blocker) => {
+            !entry.restarts_last() && blocker.risk != StepRisk::Quorum
+        }
+        _ => false,
+    };
+    if !pods.iter().any(comes_first) {
+        return;
+    }
+
+    for entry in pods {
+        if entry.restarts_last() && matches!(entry.state, PodRestartState::Due(_)) {
+            entry.state = PodRestartState::Deferred;
+        }
+    }
+}
+
+/// Returns the restart of the next working name server, unless an unhealthy pod delays it.
+fn next_name_server<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
+    if pods.iter().any(ClassifiedPod::delays_name_servers) {
+        return None;
+    }
+    pods.iter()
+        .filter(|entry| !entry.is_broker())
+        .find_map(ClassifiedPod::regular_restart)
+}
+
+/// Returns the most important thing that the rolling restart waits for.
+///
+/// `restarts` are the restarts that happen now, `unfinished_step` describes a step that has begun,
+/// and `delay` says why the working pods have to wait.
+fn explain_wait(
+    pods: &[ClassifiedPod<'_>],
+    restarts: &[PodRestart],
+    unfinished_step: Option<String>,
+    delay: Option<String>,
+) -> Waits {
+    let (quorum_blockers, other_blockers): (Vec<&StepBlocker>, Vec<&StepBlocker>) = pods
+        .iter()
+        .filter_map(|entry| match &entry.state {
+            PodRestartState::Blocked(_, blocker) => Some(blocker),
+            _ => None,
+        })
+        .partition(|blocker| blocker.risk == StepRisk::Quorum);
+
+    let wait = if restarts.is_empty()
+        && let Some(blocker) = quorum_blockers.first()
+    {
+        match unfinished_step {
+            // If a pod is missing for long, the message also says how many members are left.
+            Some(step) => (
+                WaitReason::PodsNotReady,
+                Some(format!("{step}; {}", blocker.why)),
+            ),
+            None => (WaitReason::QuorumAtRisk, Some(blocker.why.clone())),
+        }
+    } else {
+        let other_blocker = other_blockers.first().map(|blocker| blocker.why.clone());
+        (
+            WaitReason::PodsNotReady,
+            unfinished_step.or(delay).or(other_blocker),
+        )
+    };
+    Waits::from_iter([wait])
 }

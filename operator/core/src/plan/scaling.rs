@@ -1,25 +1,29 @@
 //! Adds and removes whole broker groups.
 //!
-//! A new group takes no messages until it has the topics and consumer groups of the others. Ordered
-//! and compacted topics are left out, because with more queues a key goes to another queue, unless
-//! the user names them in `rebalanceTopics`. A group that has such a topic is removed only then,
-//! too. Static topics are never copied, and a group with a queue of one is not removed. A group that has
-//! lost all its volumes gets the same topics, but stays open: the others may be away.
+//! A new group accepts no messages until it has the topics and consumer groups of the other groups.
+//! Ordered and compacted topics are not copied unless the user lists them in `rebalanceTopics`,
+//! because with more queues their keys would map to other queues. For the same reason, a group that
+//! has such a topic is removed only if the topic is listed there. Static topics are never copied,
+//! and a group that has a queue of a static topic is not removed.
 //!
-//! Groups that the spec has no more are removed one at a time, the highest first:
-//! 1. The groups that stay get all its topics and consumer groups, with at least as many writable
-//!    queues.
-//! 2. It takes no new messages. Clients hear that with their next routes.
+//! A group that has lost all its volumes gets the same topics as a new group. It stays open
+//! meanwhile, because the other groups may be down.
+//!
+//! Groups that were removed from the spec are deleted one at a time, the highest number first:
+//! 1. The remaining groups get all topics and consumer groups of the leaving group, with at least
+//!    as many writable queues.
+//! 2. The group is closed: it accepts no new messages. Clients learn that with their next routes.
 //! 3. When no message has arrived for a while and consumers have read everything, its volumes are
-//!    released (`retention`), and it is removed.
+//!    released (see `retention`), and it is deleted.
 //!
-//! A group also learns who reads its topics, before it opens and while it is drained (`readers`).
+//! A group also learns which consumer groups read its topics, before it opens and while it is
+//! drained (see `readers`).
 //!
-//! A group whose master is gone can do none of this. It is removed when the user gives it up in
-//! `lostBrokerGroups`. One that has never taken messages is removed at once.
+//! A group whose master is gone can take none of these steps. It is deleted when the user lists it
+//! in `lostBrokerGroups`. A group that has never accepted messages is deleted at once.
 //!
-//! Until then, the group opens again if the spec has it again. The record of a closed group
-//! has the reason, so nothing else has to be remembered.
+//! Until a group is deleted, it opens again if the user adds it back to the spec. The record of a
+//! closed group holds the reason why it is closed, so nothing else has to be remembered.
 
 pub(super) mod lost;
 pub(super) mod readers;
@@ -38,8 +42,8 @@ use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
 use crate::names;
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
-/// Clients ask for routes every 30 s. If no message has arrived for this long, they all know that
-/// the group is closed.
+/// If no message has arrived for this long, all clients know that the group is closed. Clients
+/// refresh their routes every 30 s.
 pub const QUIET_MS: i64 = 60_000;
 
 /// The topics and consumer groups of a broker, without the topics that every broker makes itself.
@@ -47,10 +51,11 @@ pub const QUIET_MS: i64 = 60_000;
 pub struct BrokerMetadataInventory {
     pub topics: BTreeMap<String, TopicSummary>,
     pub consumer_groups: BTreeSet<String>,
-    /// Whether each user has a password. They are read only for [`RequiredScalingReports::users`].
+    /// Whether each user has a password, by user name. The users are read only if
+    /// [`RequiredScalingReports::users`] is set.
     pub users: BTreeMap<String, bool>,
-    /// The consumer groups that have offsets here. They are read only for
-    /// [`RequiredScalingReports::readers`].
+    /// The consumer groups that have offsets on this broker. They are read only if
+    /// [`RequiredScalingReports::readers`] is set.
     pub readers: TopicReaders,
 }
 
@@ -60,25 +65,25 @@ pub type TopicReaders = BTreeMap<String, BTreeSet<String>>;
 /// A topic on one broker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicSummary {
-    /// Queues to which clients may send.
+    /// The number of queues to which clients may send.
     pub write_queues: i32,
-    /// It has no queue at all, not even one that is only read.
+    /// Whether the topic has no queue at all, not even a read-only one.
     pub lacks_queues: bool,
-    /// The order of each key's messages matters, and the key decides about the queue: the topic is
-    /// FIFO, a parent of lite topics, or compacted.
+    /// Whether the order of each key's messages matters, and the key determines the queue. This is
+    /// true for FIFO topics, parents of lite topics, and compacted topics.
     pub ordered: bool,
-    /// Of a static topic: its logical queues on this broker. Such a topic is never copied, because
-    /// its queues are fixed.
+    /// For a static topic, the number of its logical queues on this broker. A static topic is never
+    /// copied, because its queues are fixed.
     pub logical_queues: Option<usize>,
 }
 
-/// Attribute of a topic: the type of its messages (5.x).
+/// The topic attribute that holds the type of its messages (5.x).
 pub(crate) const MESSAGE_TYPE: &str = "message.type";
-/// Value of [`MESSAGE_TYPE`] for messages with an order.
+/// The value of [`MESSAGE_TYPE`] for ordered messages.
 pub(crate) const FIFO: &str = "FIFO";
-/// Attribute of a topic: what happens to old messages.
+/// The topic attribute that says what happens to old messages.
 pub(crate) const CLEANUP_POLICY: &str = "cleanup.policy";
-/// Value of [`CLEANUP_POLICY`]: the newest message of each key stays.
+/// The value of [`CLEANUP_POLICY`] that keeps the newest message of each key.
 pub(crate) const COMPACTION: &str = "COMPACTION";
 
 impl From<&TopicConfig> for TopicSummary {
@@ -117,36 +122,45 @@ impl ScaleInBlockingBacklog {
 
     /// The number of messages that still have to be read or delivered.
     pub fn messages(&self) -> i64 {
-        let read_later = self.0.groups.iter().map(|group| group.messages);
-        self.0.delayed + self.0.half + read_later.sum::<i64>() + self.0.topics.values().sum::<i64>()
+        let group_backlogs = self.0.groups.iter().map(|group| group.messages);
+        self.0.delayed
+            + self.0.half
+            + group_backlogs.sum::<i64>()
+            + self.0.topics.values().sum::<i64>()
     }
 
+    /// Whether no message has arrived for [`QUIET_MS`].
     pub fn is_quiet(&self) -> bool {
         self.0.quiet_ms >= QUIET_MS
     }
 
     /// Whether nothing will change until the user does something.
     pub fn is_stuck(&self) -> bool {
-        let is_read = self.0.groups.iter().any(|group| group.online);
-        self.is_quiet() && self.0.delayed + self.0.half == 0 && !is_read && self.messages() > 0
+        let has_online_consumer = self.0.groups.iter().any(|group| group.online);
+        self.is_quiet()
+            && self.0.delayed + self.0.half == 0
+            && !has_online_consumer
+            && self.messages() > 0
     }
 }
 
 /// What to ask the brokers, in addition to their usual reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequiredScalingReports {
-    /// Every master's [`BrokerMetadataInventory`], and the order topics of the name servers.
+    /// Whether to read every master's [`BrokerMetadataInventory`], and the order topics of the name
+    /// servers.
     pub inventory: bool,
-    /// The inventories have the users, too.
+    /// Whether the inventories have to include the users.
     pub users: bool,
-    /// The inventories have the readers of the topics, too.
+    /// Whether the inventories have to include the consumer groups that read each topic.
     pub readers: bool,
-    /// [`UnreadMessages`] of the master of this group.
+    /// The group whose master has to report its [`UnreadMessages`].
     pub unread: Option<i32>,
 }
 
-/// Which of these reports the next plan needs. They can be long, so they are read only while groups
-/// come or go, while brokers are fenced, or while brokers of several groups restart together.
+/// Returns the additional reports that the next plan needs. They can be large, so they are read
+/// only while groups are added or removed, while topics are rebalanced or brokers are fenced, or
+/// while brokers of several groups restart together.
 pub fn required_reports(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -154,66 +168,66 @@ pub fn required_reports(
     if cluster.hibernated || cluster.paused {
         return RequiredScalingReports::default();
     }
-    let leaving = next_to_leave(cluster, observed);
-    let is_closed = observed
-        .groups()
-        .any(|group| recorded_close_reason(cluster, observed, group).is_some());
-    let is_emptied = !retention::emptied_groups(cluster, observed).is_empty();
-    let changes_groups = leaving.is_some() || is_closed || is_emptied;
+
+    let leaving_group = next_to_leave(cluster, observed);
+    let is_closed = |group: i32| recorded_close_reason(cluster, observed, group).is_some();
+    let has_emptied_group = !retention::emptied_groups(cluster, observed).is_empty();
+    let has_joining_group = cluster.broker.desired_groups.iter().copied().any(is_closed);
+    let changes_groups =
+        leaving_group.is_some() || observed.groups().any(is_closed) || has_emptied_group;
+    let restarts_in_parallel =
+        observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1;
+
     RequiredScalingReports {
         inventory: changes_groups
             || !cluster.broker.rebalance_topics.is_empty()
             || !cluster.broker.fenced.is_empty()
-            || observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1,
-        users: is_emptied
-            || cluster
-                .broker
-                .desired_groups
-                .iter()
-                .any(|group| recorded_close_reason(cluster, observed, *group).is_some()),
+            || restarts_in_parallel,
+        users: has_emptied_group || has_joining_group,
         readers: changes_groups,
-        unread: leaving,
+        unread: leaving_group,
     }
 }
 
-/// Topics and consumer groups that a broker gets as another one has them. The users that it lacks
-/// come along.
+/// Topics and consumer groups to copy from one master to another. The users that the target lacks
+/// are copied with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlannedMetadataCopy {
-    /// The pods of the two masters.
+    /// The pod of the master to copy from.
     pub from: String,
+    /// The pod of the master to copy to.
     pub to: String,
     pub topics: BTreeSet<String>,
     pub consumer_groups: BTreeSet<String>,
-    /// These consumer groups get an offset at the oldest message of each queue of these topics. Even a
-    /// broker that returns on its volume may have messages that they have not read.
+    /// The consumer groups that get an offset at the oldest message of each queue, by topic. Even a
+    /// broker that returns with its old volume may have messages that these groups have not read.
     pub readers: TopicReaders,
 }
 
-/// The removal of a group.
+/// The progress of the removal of a group.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScaleInProgress {
-    /// `brokerName`.
+    /// The `brokerName` of the group.
     pub group: String,
     pub step: ScaleInStep,
-    /// What its master still has, if it told that.
+    /// The unread messages of the group, if its master has reported them.
     pub left: Option<ScaleInBlockingBacklog>,
-    /// Which answer is missing.
+    /// What the removal waits for.
     pub waiting: Option<String>,
-    /// What the user can do if it stays missing.
+    /// What the user can do if the wait does not end.
     pub remedy: Option<String>,
-    /// It does not go on before the user has applied the remedy.
+    /// Whether the removal cannot continue until the user has applied the remedy.
     pub is_refused: bool,
 }
 
-/// What to do now so that groups can come and go.
+/// The steps to take now in order to add and remove broker groups.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ScalingPlan {
     pub copies: Vec<PlannedMetadataCopy>,
     /// Order topics to set in the name servers: each lists its queues as `broker-0:4;broker-1:4`.
     pub orders: BTreeMap<String, String>,
     pub scale_in: Option<ScaleInProgress>,
-    /// The group that may go, and whose volumes are being released.
+    /// The group whose removal the gate has allowed, and whose volumes are being released.
     pub(super) released: Option<i32>,
     /// What a new group is waiting for.
     pub waiting: Option<String>,
@@ -230,29 +244,27 @@ pub(super) fn existing_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> BTreeSet<i32> {
-    let kept =
-        retention::kept_groups(cluster, observed).filter(|_| cluster.broker.migration.is_none());
-    let all = observed.groups().chain(kept);
-    all.filter(|group| (0..MAX_GROUPS).contains(group))
-        .collect()
+    let mut groups: BTreeSet<i32> = observed.groups().collect();
+    if cluster.broker.migration.is_none() {
+        groups.extend(retention::kept_groups(cluster, observed));
+    }
+    groups.retain(|group| (0..MAX_GROUPS).contains(group));
+    groups
 }
 
-/// The group that is being removed. One that never opened goes first, because it needs no drain.
-/// Otherwise a drain that has begun is finished.
+/// Returns the group to remove next. A group that never opened comes first, because it needs no
+/// drain. Then comes a group whose drain has begun, and then the group with the highest number.
 fn next_to_leave(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Option<i32> {
     let surplus = &existing_groups(cluster, observed) - &cluster.broker.desired_groups;
     surplus.into_iter().max_by_key(|group| {
         let reason = recorded_close_reason(cluster, observed, *group);
-        let is = |expected| reason == Some(expected);
-        (
-            is(BrokerGroupCloseReason::New),
-            is(BrokerGroupCloseReason::Leaving),
-            *group,
-        )
+        let was_never_open = reason == Some(BrokerGroupCloseReason::New);
+        let is_draining = reason == Some(BrokerGroupCloseReason::Leaving);
+        (was_never_open, is_draining, *group)
     })
 }
 
-/// Why a group takes no messages, as its record says.
+/// Why a group accepts no messages, according to its record.
 pub(super) fn recorded_close_reason(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -262,98 +274,144 @@ pub(super) fn recorded_close_reason(
 }
 
 /// Decides which groups stay for now and which of them are closed, and stores that in `cluster`. If
-/// nothing may be done, everything stays as it is.
+/// `may_act` is false, every group stays as it is.
 pub(super) fn scale(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
-    acts: bool,
+    may_act: bool,
 ) -> ScalingPlan {
-    let wanted = cluster.broker.desired_groups.clone();
-    let all = cluster.broker.group_numbers();
-    // While a cluster moves in, each group gets its topics from its old master.
-    let has_own_groups = cluster.broker.migration.is_none();
-    let running: BTreeSet<i32> = observed.groups().collect();
-    let is_kept = |group: i32| retention::has_unreleased_claim(cluster, observed, group);
-    let is_new_cluster = running.is_empty() && !all.iter().copied().any(is_kept);
-    let has_no_own_messages = |group: i32| match &cluster.broker.migration {
-        // Once it has caught up, it may have the only copy.
-        Some(_) => {
-            let record = observed.group_record(&cluster.name, group);
-            cluster.broker.follows_source(group) && record.is_some_and(|own| own.awaits_first_start)
-        }
-        None => retention::has_never_started(cluster, observed, group),
-    };
-    let close_reason = |group: i32| {
-        let recorded = recorded_close_reason(cluster, observed, group);
-        if !wanted.contains(&group) && has_no_own_messages(group) {
-            Some(BrokerGroupCloseReason::New)
-        } else if running.contains(&group) {
-            recorded.filter(|_| has_own_groups || !wanted.contains(&group))
-        } else if wanted.contains(&group) && (is_new_cluster || !has_own_groups) {
-            // All groups begin at the same time, and there is nothing to copy.
-            None
-        } else if recorded == Some(BrokerGroupCloseReason::New) || !is_kept(group) {
-            Some(BrokerGroupCloseReason::New)
-        } else {
-            // It goes on as it was. A closed one has to pass the checks of a leaving group again.
-            let name = names::broker_group(&cluster.name, group);
-            let was_closed = observed
-                .records
-                .contains_key(&name)
-                .then_some(recorded.is_some())
-                .or_else(|| Some(observed.claim_record(&name)?.is_closed));
-            let others_have_run = !running.is_empty() || observed.kept_claim_record().is_some();
-            let joins = was_closed.unwrap_or(others_have_run || !wanted.contains(&group));
-            joins.then_some(BrokerGroupCloseReason::Joining)
-        }
-    };
-    let closed = all
-        .iter()
-        .filter_map(|group| Some((*group, close_reason(*group)?)));
-    cluster.broker.closed = closed.collect();
+    cluster.broker.closed = closed_groups(cluster, observed);
     cluster.broker.emptied = retention::emptied_groups(cluster, observed);
-    if !acts {
+    if !may_act {
         return ScalingPlan::default();
     }
-    let leaving = next_to_leave(cluster, observed)
-        .filter(|group| has_own_groups || cluster.broker.closed.contains_key(group));
-    let mut decides = ScalingPlanner {
-        known: masters(cluster, observed),
+
+    // During a migration, each group gets its topics from its old master. So nothing is copied
+    // between groups, and only a group that is already closed can be removed.
+    let is_migrating = cluster.broker.migration.is_some();
+    let leaving_group = next_to_leave(cluster, observed)
+        .filter(|group| !is_migrating || cluster.broker.closed.contains_key(group));
+
+    let mut planner = ScalingPlanner {
+        inventories: masters(cluster, observed),
+        desired_groups: cluster.broker.desired_groups.clone(),
         cluster,
         observed,
-        wanted,
         scaling: ScalingPlan::default(),
     };
-    if has_own_groups {
-        decides.reopen_groups();
-        decides.join();
-        decides.refill();
-        decides.rebalance();
+    if !is_migrating {
+        planner.reopen_groups();
+        planner.join();
+        planner.refill();
+        planner.rebalance();
     }
-    if let Some(group) = leaving {
-        decides.leave(group);
+    if let Some(group) = leaving_group {
+        planner.leave(group);
     }
-    decides.scaling
+    planner.scaling
 }
 
-/// The master of each group that has told its topics.
+/// Returns the groups that are closed before this plan takes any step, with the reasons.
+fn closed_groups(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> BTreeMap<i32, BrokerGroupCloseReason> {
+    let groups = cluster.broker.group_numbers();
+    let running_groups: BTreeSet<i32> = observed.groups().collect();
+    let has_retained_data = |group: i32| retention::has_unreleased_claim(cluster, observed, group);
+    let is_new_cluster =
+        running_groups.is_empty() && !groups.iter().copied().any(has_retained_data);
+    let is_migrating = cluster.broker.migration.is_some();
+
+    let mut closed = BTreeMap::new();
+    for group in groups {
+        let is_desired = cluster.broker.desired_groups.contains(&group);
+        let recorded_reason = recorded_close_reason(cluster, observed, group);
+
+        let reason = if !is_desired && has_no_own_messages(cluster, observed, group) {
+            Some(BrokerGroupCloseReason::New)
+        } else if running_groups.contains(&group) {
+            // During a migration, a desired group does not wait for the topics of the others.
+            if is_migrating && is_desired {
+                None
+            } else {
+                recorded_reason
+            }
+        } else if is_desired && (is_new_cluster || is_migrating) {
+            // All groups begin at the same time, and there is nothing to copy.
+            None
+        } else if recorded_reason == Some(BrokerGroupCloseReason::New) || !has_retained_data(group)
+        {
+            Some(BrokerGroupCloseReason::New)
+        } else {
+            // The group restarts on its retained volumes, and stays open or closed as it was. If it
+            // was leaving, it has to pass the checks for a leaving group again.
+            let have_others_run =
+                !running_groups.is_empty() || observed.kept_claim_record().is_some();
+            let must_join =
+                was_closed(cluster, observed, group).unwrap_or(have_others_run || !is_desired);
+            must_join.then_some(BrokerGroupCloseReason::Joining)
+        };
+
+        if let Some(reason) = reason {
+            closed.insert(group, reason);
+        }
+    }
+    closed
+}
+
+/// Whether a group cannot have any message that exists nowhere else, because it has never started.
+fn has_no_own_messages(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> bool {
+    if cluster.broker.migration.is_none() {
+        return retention::has_never_started(cluster, observed, group);
+    }
+
+    // Once a group has caught up with its old master, it may have the only copy.
+    let record = observed.group_record(&cluster.name, group);
+    cluster.broker.follows_source(group) && record.is_some_and(|record| record.awaits_first_start)
+}
+
+/// Whether a group was closed, according to its record or else to its retained claims. Returns
+/// `None` if neither says so.
+fn was_closed(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> Option<bool> {
+    let name = names::broker_group(&cluster.name, group);
+    match observed.records.get(&name) {
+        Some(record) => Some(record.close_reason.is_some()),
+        None => Some(observed.claim_record(&name)?.is_closed),
+    }
+}
+
+/// The pod and the inventory of each master that has reported its topics, by group number.
 pub(super) type MasterMetadataInventories = BTreeMap<i32, (String, Arc<BrokerMetadataInventory>)>;
 
+/// The number of a group, with the pod and the inventory of its master.
+type GroupInventory = (i32, String, Arc<BrokerMetadataInventory>);
+
+/// Collects the inventories that the masters have reported.
 pub(super) fn masters(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> MasterMetadataInventories {
-    let of_group = |group: i32| {
-        let pods = (0..MAX_REPLICAS_PER_GROUP)
-            .map(|ordinal| names::broker_pod(&cluster.name, group, ordinal));
-        let mut inventories = pods.filter_map(|pod| {
-            let seen = observed.pod(&pod).filter(|seen| !seen.terminating)?;
-            let inventory = seen.server.as_ref()?.inventory.clone()?;
-            Some((pod, inventory))
-        });
-        Some((group, inventories.next()?))
+    let master_of = |group: i32| {
+        (0..MAX_REPLICAS_PER_GROUP).find_map(|ordinal| {
+            let name = names::broker_pod(&cluster.name, group, ordinal);
+            let pod = observed.pod(&name).filter(|pod| !pod.terminating)?;
+            let inventory = pod.server.as_ref()?.inventory.clone()?;
+            Some((name, inventory))
+        })
     };
-    observed.groups().filter_map(of_group).collect()
+    observed
+        .groups()
+        .filter_map(|group| Some((group, master_of(group)?)))
+        .collect()
 }
 
 /// Whether a topic must keep its queues. It is enough that one group has it as an ordered topic,
@@ -365,15 +423,16 @@ pub(super) fn has_pinned_keys(
 ) -> bool {
     let mut copies = masters
         .values()
-        .filter_map(|(_, own)| own.topics.get(topic));
+        .filter_map(|(_, inventory)| inventory.topics.get(topic));
     !cluster.broker.rebalance_topics.contains(topic) && copies.any(|copy| copy.ordered)
 }
 
+/// Decides the next steps for the groups that are added, refilled, rebalanced or removed.
 struct ScalingPlanner<'a> {
     cluster: &'a mut ValidatedClusterSpec,
     observed: &'a ObservedCluster,
-    wanted: BTreeSet<i32>,
-    known: MasterMetadataInventories,
+    desired_groups: BTreeSet<i32>,
+    inventories: MasterMetadataInventories,
     scaling: ScalingPlan,
 }
 
@@ -382,28 +441,26 @@ impl ScalingPlanner<'_> {
         self.cluster.broker.name(group)
     }
 
+    /// Returns the pod and the inventory of a group's master, or a message if it has not responded.
     fn master_of(&self, group: i32) -> Result<(String, Arc<BrokerMetadataInventory>), String> {
-        self.known
+        self.inventories
             .get(&group)
             .cloned()
             .ok_or_else(|| format!("the master of {} does not answer", self.name(group)))
     }
 
-    /// The masters of these groups, or which one has not answered. Groups that the user has given
-    /// up do not count.
-    fn masters_of(
-        &self,
-        groups: impl Iterator<Item = i32>,
-    ) -> Result<Vec<(i32, String, Arc<BrokerMetadataInventory>)>, String> {
-        let mut all = Vec::new();
+    /// Returns the inventories of the masters of these groups, or a message that names a master
+    /// which has not responded. Groups that the user has declared lost may be missing.
+    fn masters_of(&self, groups: impl Iterator<Item = i32>) -> Result<Vec<GroupInventory>, String> {
+        let mut inventories = Vec::new();
         for group in groups {
             match self.master_of(group) {
-                Ok((pod, inventory)) => all.push((group, pod, inventory)),
+                Ok((pod, inventory)) => inventories.push((group, pod, inventory)),
                 Err(_) if self.is_declared_lost(group) => {}
                 Err(why) => return Err(why),
             }
         }
-        Ok(all)
+        Ok(inventories)
     }
 
     /// Whether the user ignores the master of a group, or most of the brokers that elect it.
@@ -415,77 +472,90 @@ impl ScalingPlanner<'_> {
         if !self.cluster.elects_master(group) {
             return is_ignored(0);
         }
-        let ignored: i32 = (0..MAX_REPLICAS_PER_GROUP)
+        let ignored_count: i32 = (0..MAX_REPLICAS_PER_GROUP)
             .map(is_ignored)
             .map(i32::from)
             .sum();
-        ignored > self.cluster.broker.replicas(group) / 2
+        ignored_count > self.cluster.broker.replicas(group) / 2
     }
 
-    /// Groups that are wanted again take messages again.
+    /// Reopens the leaving groups that the user has added back to the spec.
     fn reopen_groups(&mut self) {
         let closed = &mut self.cluster.broker.closed;
         closed.retain(|group, why| {
-            !self.wanted.contains(group) || *why != BrokerGroupCloseReason::Leaving
+            !self.desired_groups.contains(group) || *why != BrokerGroupCloseReason::Leaving
         });
     }
 
+    /// Copies the metadata of the established groups to each joining group, and opens the joining
+    /// groups that have all of it.
     fn join(&mut self) {
         use BrokerGroupCloseReason::{Joining, New};
+
         let closed = self.cluster.broker.closed.clone();
-        let (mut joining, mut established): (Vec<i32>, Vec<i32>) = self
+        let (mut joining_groups, mut source_groups): (Vec<i32>, Vec<i32>) = self
             .observed
             .groups()
             .partition(|group| matches!(closed.get(group), Some(New | Joining)));
-        if established.is_empty() {
-            established.extend(joining.iter().filter(|group| closed[group] == Joining));
+        // If no group is established, the joining groups that may have data serve as the sources.
+        if source_groups.is_empty() {
+            source_groups.extend(
+                joining_groups
+                    .iter()
+                    .filter(|group| closed[group] == Joining),
+            );
         }
-        joining.retain(|group| self.wanted.contains(group));
-        for group in joining {
-            let others = self.masters_of(established.iter().copied());
-            match (self.master_of(group), others) {
-                (Ok((to, own)), Ok(others)) => {
-                    let lacks = self.missing_metadata(&to, &own, &others);
-                    if lacks.is_empty() {
-                        self.open(group);
-                    } else {
-                        let name = self.name(group);
-                        self.wait(format!("{name} gets the topics of the other groups"));
-                        self.scaling.copies.extend(lacks);
-                    }
+        joining_groups.retain(|group| self.desired_groups.contains(group));
+
+        for group in joining_groups {
+            let name = self.name(group);
+            let copies = self.master_of(group).and_then(|(to, inventory)| {
+                let sources = self.masters_of(source_groups.iter().copied())?;
+                Ok(self.missing_metadata(&to, &inventory, &sources))
+            });
+
+            match copies {
+                Ok(copies) if copies.is_empty() => self.open(group),
+                Ok(copies) => {
+                    self.wait(format!("{name} gets the topics of the other groups"));
+                    self.scaling.copies.extend(copies);
                 }
-                (Err(why), _) | (_, Err(why)) => {
-                    let name = self.name(group);
-                    self.wait(format!(
-                        "{name} takes messages when it has the topics of all groups: {why}"
-                    ));
-                }
+                Err(why) => self.wait(format!(
+                    "{name} takes messages when it has the topics of all groups: {why}"
+                )),
             }
         }
     }
 
-    /// Gives emptied groups the topics of the others. Nothing waits for a master that is away,
-    /// because the rebuild that brings it back would wait, too.
+    /// Gives emptied groups the topics of the other groups.
+    ///
+    /// The plan does not wait for a master that is down, because that wait would also block the
+    /// rebuild that brings the master back.
     fn refill(&mut self) {
-        for group in &self.cluster.broker.emptied & &self.wanted {
-            let Ok((to, own)) = self.master_of(group) else {
+        for group in &self.cluster.broker.emptied & &self.desired_groups {
+            let Ok((to, inventory)) = self.master_of(group) else {
                 continue;
             };
-            let present = self.masters_of(self.known.keys().copied());
-            let present = present.unwrap_or_default();
-            let lacks = self.missing_metadata(&to, &own, &present);
-            if !lacks.is_empty() {
+
+            let sources = self
+                .masters_of(self.inventories.keys().copied())
+                .unwrap_or_default();
+            let copies = self.missing_metadata(&to, &inventory, &sources);
+            if !copies.is_empty() {
                 let name = self.name(group);
                 self.wait(format!("{name} gets the topics of the other groups"));
-                self.scaling.copies.extend(lacks);
+                self.scaling.copies.extend(copies);
             } else if self.masters_of(self.observed.groups()).is_ok() {
+                // The group is complete only once it has been compared with every master.
                 self.cluster.broker.emptied.remove(&group);
             }
         }
     }
 
-    /// Opens a group that has all topics, once neither its record nor its claims say that it has no
-    /// messages.
+    /// Takes the next step in opening a group that has all topics.
+    ///
+    /// A new group first becomes a joining group. It opens only when neither its record nor its
+    /// claims mark it as empty any more, so that its messages cannot be discarded without a drain.
     fn open(&mut self, group: i32) {
         let is_new = self.cluster.broker.closed.get(&group) == Some(&BrokerGroupCloseReason::New);
         if is_new && ObservedBrokerGroup::observe(self.cluster, self.observed, group).lacks_copies {
@@ -512,41 +582,45 @@ impl ScalingPlanner<'_> {
         self.scaling.waiting.get_or_insert(why);
     }
 
-    /// What a new group does not have yet. Each topic comes from the first group that has it.
-    /// The readers follow when it has all topics.
+    /// Returns the copies that give the master `to` the metadata of the `sources` that its
+    /// `inventory` lacks.
+    ///
+    /// Each topic and consumer group comes from the first source that has it. The readers are
+    /// copied only once everything else is there.
     fn missing_metadata(
         &self,
         to: &str,
-        own: &BrokerMetadataInventory,
-        others: &[(i32, String, Arc<BrokerMetadataInventory>)],
+        inventory: &BrokerMetadataInventory,
+        sources: &[GroupInventory],
     ) -> Vec<PlannedMetadataCopy> {
-        let may_spread = |name: &String, topic: &TopicSummary| {
-            topic.logical_queues.is_none() && !has_pinned_keys(self.cluster, &self.known, name)
-        };
-        let mut topics: BTreeSet<&String> = own.topics.keys().collect();
-        let mut groups: BTreeSet<&String> = own.consumer_groups.iter().collect();
+        let mut covered_topics: BTreeSet<&String> = inventory.topics.keys().collect();
+        let mut covered_groups: BTreeSet<&String> = inventory.consumer_groups.iter().collect();
+
         let mut copies = Vec::new();
-        for (_, from, other) in others {
-            let new = other
-                .topics
-                .iter()
-                .filter(|(name, topic)| may_spread(name, topic) && topics.insert(name));
-            let copy = PlannedMetadataCopy {
+        for (_, from, source) in sources {
+            let mut copy = PlannedMetadataCopy {
                 from: from.clone(),
                 to: to.to_owned(),
-                topics: new.map(|(name, _)| name.clone()).collect(),
-                consumer_groups: other
-                    .consumer_groups
-                    .iter()
-                    .filter(|name| groups.insert(name))
-                    .cloned()
-                    .collect(),
                 ..PlannedMetadataCopy::default()
             };
-            let lacks_users = other
+            for (name, topic) in &source.topics {
+                let may_spread = topic.logical_queues.is_none()
+                    && !has_pinned_keys(self.cluster, &self.inventories, name);
+                if may_spread && covered_topics.insert(name) {
+                    copy.topics.insert(name.clone());
+                }
+            }
+            for name in &source.consumer_groups {
+                if covered_groups.insert(name) {
+                    copy.consumer_groups.insert(name.clone());
+                }
+            }
+
+            // Every copy brings the missing users along, so an otherwise empty copy may be needed.
+            let lacks_users = source
                 .users
                 .iter()
-                .any(|(name, has_password)| *has_password && !own.users.contains_key(name));
+                .any(|(name, has_password)| *has_password && !inventory.users.contains_key(name));
             if lacks_users || !copy.topics.is_empty() || !copy.consumer_groups.is_empty() {
                 copies.push(copy);
             }
@@ -555,30 +629,39 @@ impl ScalingPlanner<'_> {
             return copies;
         }
 
-        let others = others.iter().map(|(_, pod, other)| (pod, other.as_ref()));
-        missing_readers(to, own, others, &[])
+        let masters = sources
+            .iter()
+            .map(|(_, pod, source)| (pod, source.as_ref()));
+        missing_readers(to, inventory, masters, &[])
     }
 
-    /// Creates the topics that the user names on every group.
+    /// Creates the topics that are listed in `rebalanceTopics` on every group.
     fn rebalance(&mut self) {
         let topics = self.cluster.broker.rebalance_topics.clone();
         if topics.is_empty() {
             return;
         }
-        // The next look does the rest if a master does not answer.
-        let Ok(all) = self.masters_of(self.wanted.iter().copied()) else {
+        // If a master does not respond, a later reconcile does the work.
+        let Ok(masters) = self.masters_of(self.desired_groups.iter().copied()) else {
             return;
         };
+
         for topic in topics {
-            let has = |inventory: &BrokerMetadataInventory| inventory.topics.contains_key(&topic);
-            let Some((_, from, source)) = all.iter().find(|(.., inventory)| has(inventory)) else {
+            let has_topic =
+                |inventory: &BrokerMetadataInventory| inventory.topics.contains_key(&topic);
+            let Some((_, from, source)) =
+                masters.iter().find(|(.., inventory)| has_topic(inventory))
+            else {
                 continue;
             };
+            // Static topics are never copied.
             if source.topics[&topic].logical_queues.is_some() {
                 continue;
             }
-            let lacking = all.iter().filter(|(.., inventory)| !has(inventory));
-            let copies: Vec<PlannedMetadataCopy> = lacking
+
+            let copies: Vec<PlannedMetadataCopy> = masters
+                .iter()
+                .filter(|(.., inventory)| !has_topic(inventory))
                 .map(|(_, to, _)| PlannedMetadataCopy {
                     from: from.clone(),
                     to: to.clone(),
@@ -586,56 +669,54 @@ impl ScalingPlanner<'_> {
                     ..PlannedMetadataCopy::default()
                 })
                 .collect();
+
+            // The name servers list the new queues only once every group has them.
             if copies.is_empty() {
-                self.update_order_topic(&topic, None, &all);
+                self.update_order_topic(&topic, None, &masters);
             }
             self.scaling.copies.extend(copies);
         }
         self.scaling.copies.dedup();
     }
 
-    /// Corrects the list of queues of an order topic in the name servers, if it has one: all these
-    /// groups are in it, or `leaving` is not.
+    /// Corrects the queue list that the name servers have for an order topic, if they have one.
+    ///
+    /// If a group is `leaving`, it is removed from the list. Otherwise the open `groups` that have
+    /// writable queues of the topic are added.
     fn update_order_topic(
         &mut self,
         topic: &str,
         leaving: Option<&str>,
-        groups: &[(i32, String, Arc<BrokerMetadataInventory>)],
+        groups: &[GroupInventory],
     ) {
-        let lists = self
-            .observed
-            .pods
-            .iter()
-            .filter_map(|pod| pod.server.as_ref()?.order_topics.get(topic));
         let queues: Vec<(String, i32)> = groups
             .iter()
             .filter_map(|(group, _, inventory)| {
-                let queues = inventory.topics.get(topic)?.write_queues;
+                let queue_count = inventory.topics.get(topic)?.write_queues;
                 let is_open = recorded_close_reason(self.cluster, self.observed, *group).is_none();
-                (queues > 0 && is_open).then(|| (self.name(*group), queues))
+                (queue_count > 0 && is_open).then(|| (self.name(*group), queue_count))
             })
             .collect();
-        let mut wrong = lists.filter_map(|list| corrected_order_conf(list, leaving, &queues));
-        if let Some(list) = wrong.next_back() {
+
+        // Each name server has its own list. The last one that needs a correction is used for all.
+        let corrected_list = self
+            .observed
+            .pods
+            .iter()
+            .rev()
+            .filter_map(|pod| pod.server.as_ref()?.order_topics.get(topic))
+            .find_map(|list| corrected_order_conf(list, leaving, &queues));
+        if let Some(list) = corrected_list {
             self.scaling.orders.insert(topic.to_owned(), list);
         }
     }
 
+    /// Takes the next step in removing a group, and reports its progress.
     fn leave(&mut self, group: i32) {
-        let name = self.name(group);
-        let own = self.master_of(group);
-        let inventories = own.and_then(|own| {
-            let stay = self.masters_of(self.wanted.iter().copied())?;
-            if stay.is_empty() {
-                Err("no other group answers".to_owned())
-            } else {
-                Ok((own, stay))
-            }
-        });
         let is_closed = recorded_close_reason(self.cluster, self.observed, group)
             == Some(BrokerGroupCloseReason::Leaving);
-        let mut scale_in = ScaleInProgress {
-            group: name.clone(),
+        let mut progress = ScaleInProgress {
+            group: self.name(group),
             step: if is_closed {
                 ScaleInStep::Draining
             } else {
@@ -646,104 +727,158 @@ impl ScalingPlanner<'_> {
             remedy: None,
             is_refused: false,
         };
-        let entry = lost::entry(self.cluster, self.observed, group);
-        let absent_since = lost::absent_since(self.cluster, self.observed, group);
-        let discards = self.check(GatedStep::DiscardGroup(group));
-        let is_unused = discards.is_ok();
-        if is_unused || self.check(GatedStep::GiveUpGroup(group)).is_ok() {
-            self.remove(group, is_closed || is_unused, &mut scale_in);
-            self.scaling.scale_in = Some(scale_in);
-            return;
-        }
-        // An unused group is not drained: it could then open again without the topics of the others.
-        if let Err(blocker) = discards
-            && blocker.risk != StepRisk::UnreadMessages
-        {
-            (scale_in.waiting, scale_in.remedy) = (Some(blocker.why), blocker.remedy);
-            self.scaling.scale_in = Some(scale_in);
-            return;
-        }
-        let ((from, own), stay) = match inventories {
-            Ok(inventories) => inventories,
-            Err(why) => {
-                scale_in.waiting = Some(match absent_since.map(|_| entry) {
-                    Some(LostBrokerGroupEntry::Current) => format!(
-                        "{why}; it is given up after {} minutes without a master",
-                        MIN_ABSENCE_SECONDS / 60
-                    ),
-                    _ => why,
-                });
-                scale_in.remedy = absent_since.and_then(|_| lost::remedy(entry, &name));
-                self.scaling.scale_in = Some(scale_in);
-                return;
+
+        match self.check(GatedStep::DiscardGroup(group)) {
+            // A group that was never open needs no drain, and is closed already.
+            Ok(()) => self.remove(group, true, &mut progress),
+            Err(_) if self.check(GatedStep::GiveUpGroup(group)).is_ok() => {
+                self.remove(group, is_closed, &mut progress);
             }
+            // An unused group that cannot be discarded yet just waits. If it were drained, it could
+            // open again without the topics of the other groups.
+            Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
+                progress.waiting = Some(blocker.why);
+                progress.remedy = blocker.remedy;
+            }
+            Err(_) => self.close_and_drain(group, is_closed, &mut progress),
+        }
+        self.scaling.scale_in = Some(progress);
+    }
+
+    /// Takes the next step with a leaving group that may have unread messages: moves its topics,
+    /// closes it, or waits until it is drained.
+    fn close_and_drain(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
+        let (from, inventory) = match self.master_of(group) {
+            Ok(master) => master,
+            Err(why) => return self.report_missing_master(group, why, progress),
         };
-        let closes = self.check(GatedStep::CloseGroup(group));
-        let copies = metadata_to_migrate(self.cluster, &from, &own, &stay);
-        // The keys of a closed group have moved already, unless it got an ordered topic back later.
-        let mut copied = copies.iter().flat_map(|copy| &copy.topics);
-        let moves_keys =
-            !is_closed || copied.any(|topic| has_pinned_keys(self.cluster, &self.known, topic));
-        let moves = moves_keys.then(|| self.check(GatedStep::MoveQueues(group)));
-        let blockers = [closes.clone().err(), moves.and_then(Result::err)];
-        if let Some(refusal) = blockers.into_iter().flatten().find(|b| b.remedy.is_some()) {
-            self.cluster
-                .broker
-                .closed
-                .retain(|closed, why| *closed != group || *why != BrokerGroupCloseReason::Leaving);
-            self.scaling.scale_in = Some(ScaleInProgress {
-                step: ScaleInStep::MovingTopics,
-                waiting: Some(refusal.why),
-                remedy: refusal.remedy,
-                is_refused: true,
-                ..scale_in
-            });
+        let staying = match self.staying_masters() {
+            Ok(staying) => staying,
+            Err(why) => return self.report_missing_master(group, why, progress),
+        };
+
+        // A blocker that only the user can remove stops the removal, and reopens the group.
+        let copies = metadata_to_migrate(self.cluster, &from, &inventory, &staying);
+        let close_blocker = self.check(GatedStep::CloseGroup(group)).err();
+        let move_blocker = self.move_blocker(group, is_closed, &copies);
+        let mut blockers = close_blocker.iter().chain(&move_blocker);
+        if let Some(refusal) = blockers.find(|blocker| blocker.remedy.is_some()) {
+            let closed = &mut self.cluster.broker.closed;
+            if closed.get(&group) == Some(&BrokerGroupCloseReason::Leaving) {
+                closed.remove(&group);
+            }
+            progress.step = ScaleInStep::MovingTopics;
+            progress.waiting = Some(refusal.why.clone());
+            progress.remedy.clone_from(&refusal.remedy);
+            progress.is_refused = true;
             return;
         }
-        let ready = if let (Err(blocker), false) = (closes, is_closed) {
-            scale_in.waiting = Some(blocker.why);
-            self.scaling.copies.extend(copies);
+
+        // First the other groups get the topics, and then the order topics stop listing this group.
+        let has_handed_over = if !is_closed && let Some(blocker) = close_blocker {
+            progress.waiting = Some(blocker.why);
             false
         } else if copies.is_empty() {
-            let topics = self
-                .observed
-                .pods
-                .iter()
-                .flat_map(|pod| pod.server.iter().flat_map(|s| s.order_topics.keys()));
-            for topic in topics.cloned().collect::<BTreeSet<String>>() {
-                self.update_order_topic(&topic, Some(&name), &stay);
-            }
+            self.remove_from_order_topics(&progress.group, &staying);
             self.scaling.orders.is_empty()
         } else {
-            self.scaling.copies.extend(copies);
             false
         };
-        // A closed group stays closed, whatever is created on it.
-        if ready || is_closed {
+        self.scaling.copies.extend(copies);
+
+        // A closed group stays closed, even if a topic is created on it later.
+        if has_handed_over || is_closed {
             self.cluster
                 .broker
                 .closed
                 .insert(group, BrokerGroupCloseReason::Leaving);
-            scale_in.step = ScaleInStep::Draining;
+            progress.step = ScaleInStep::Draining;
         }
         if is_closed {
-            let readers = readers::uncounted(self.cluster, &self.known, group);
-            self.scaling.copies.extend(readers);
-            scale_in.left = remaining_backlog(self.cluster, self.observed, group);
-            match self.check(GatedStep::RemoveGroup(group)) {
-                Ok(()) if ready => self.remove(group, is_closed, &mut scale_in),
-                // The status names the unread messages in detail.
-                Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
-                    scale_in.waiting = Some(blocker.why);
-                }
-                _ => {}
-            }
+            self.drain(group, has_handed_over, progress);
         }
-        self.scaling.scale_in = Some(scale_in);
     }
 
-    /// Takes the next step with a group that the gate lets go.
-    fn remove(&mut self, group: i32, is_closed: bool, scale_in: &mut ScaleInProgress) {
+    /// Returns the inventories of the groups that stay, of which there must be at least one.
+    fn staying_masters(&self) -> Result<Vec<GroupInventory>, String> {
+        let staying = self.masters_of(self.desired_groups.iter().copied())?;
+        if staying.is_empty() {
+            return Err("none of the remaining groups responds".to_owned());
+        }
+        Ok(staying)
+    }
+
+    /// Reports that the removal of a group waits for a master, for the reason `why`. If the group's
+    /// own master is absent, the report says how the group can be given up.
+    fn report_missing_master(&self, group: i32, why: String, progress: &mut ScaleInProgress) {
+        if lost::absent_since(self.cluster, self.observed, group).is_none() {
+            progress.waiting = Some(why);
+            return;
+        }
+
+        let entry = lost::entry(self.cluster, self.observed, group);
+        progress.remedy = lost::remedy(entry, &progress.group);
+        progress.waiting = Some(match entry {
+            LostBrokerGroupEntry::Current => format!(
+                "{why}; it is given up after {} minutes without a master",
+                MIN_ABSENCE_SECONDS / 60
+            ),
+            _ => why,
+        });
+    }
+
+    /// Returns why the queues of a leaving group must not move to the other groups, if there is a
+    /// reason.
+    fn move_blocker(
+        &self,
+        group: i32,
+        is_closed: bool,
+        copies: &[PlannedMetadataCopy],
+    ) -> Option<StepBlocker> {
+        // The keys of a closed group have moved already, unless it got an ordered topic back later.
+        let mut copied_topics = copies.iter().flat_map(|copy| &copy.topics);
+        let moves_keys = !is_closed
+            || copied_topics.any(|topic| has_pinned_keys(self.cluster, &self.inventories, topic));
+        if !moves_keys {
+            return None;
+        }
+        self.check(GatedStep::MoveQueues(group)).err()
+    }
+
+    /// Removes the group with this broker name from the queue lists of all order topics.
+    fn remove_from_order_topics(&mut self, broker_name: &str, staying: &[GroupInventory]) {
+        let topics: BTreeSet<String> = self
+            .observed
+            .pods
+            .iter()
+            .filter_map(|pod| pod.server.as_ref())
+            .flat_map(|server| server.order_topics.keys().cloned())
+            .collect();
+        for topic in topics {
+            self.update_order_topic(&topic, Some(broker_name), staying);
+        }
+    }
+
+    /// Reports the backlog of a closed group. Removes the group once it is drained and
+    /// `has_handed_over` all its topics.
+    fn drain(&mut self, group: i32, has_handed_over: bool, progress: &mut ScaleInProgress) {
+        let reader_copies = readers::uncounted(self.cluster, &self.inventories, group);
+        self.scaling.copies.extend(reader_copies);
+        progress.left = remaining_backlog(self.cluster, self.observed, group);
+
+        match self.check(GatedStep::RemoveGroup(group)) {
+            Ok(()) if has_handed_over => self.remove(group, true, progress),
+            // Unread messages need no message here, because the status lists them in detail.
+            Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
+                progress.waiting = Some(blocker.why);
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes the next step with a group whose removal the gate allows. The group is first closed
+    /// and released, and it is dropped from the cluster once both have taken effect.
+    fn remove(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
         if is_closed && retention::is_released(self.cluster, self.observed, group) {
             self.cluster.broker.closed.remove(&group);
             self.cluster.broker.groups.remove(&group);
@@ -756,11 +891,11 @@ impl ScalingPlanner<'_> {
             }
             self.scaling.released = Some(group);
         }
-        scale_in.step = ScaleInStep::Removing;
+        progress.step = ScaleInStep::Removing;
     }
 }
 
-/// What the master of a group still has for consumers, if it has told that.
+/// Returns the unread messages of a group, if its master has reported them.
 pub(super) fn remaining_backlog(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -777,83 +912,106 @@ pub(super) fn remaining_backlog(
     ))
 }
 
-/// What the groups that stay do not have, or have with fewer writable queues than the group that
-/// leaves. Queues of fenced groups do not count.
+/// Returns the copies that give the `staying` groups the metadata of a leaving group. `from` and
+/// `leaving` are the pod and the inventory of its master.
 fn metadata_to_migrate(
     cluster: &ValidatedClusterSpec,
     from: &str,
-    own: &BrokerMetadataInventory,
-    stay: &[(i32, String, Arc<BrokerMetadataInventory>)],
+    leaving: &BrokerMetadataInventory,
+    staying: &[GroupInventory],
 ) -> Vec<PlannedMetadataCopy> {
-    let queues = |name: &str, inventory: &BrokerMetadataInventory| {
-        let topic = inventory.topics.get(name);
-        topic.map(|topic| topic.write_queues)
-    };
-    let moves = |name: &String, topic: &TopicSummary| {
-        let open = stay.iter().filter(|(g, ..)| may_take_messages(cluster, *g));
-        let there: Vec<i32> = open.filter_map(|(.., i)| queues(name, i)).collect();
-        there.is_empty() || there.iter().sum::<i32>() < topic.write_queues
-    };
-    let topics: Vec<(&String, &TopicSummary)> = own
+    // Static topics are never copied.
+    let topics_to_move: Vec<(&String, &TopicSummary)> = leaving
         .topics
         .iter()
-        .filter(|(name, topic)| topic.logical_queues.is_none() && moves(name, topic))
-        .collect();
-    let copies: Vec<PlannedMetadataCopy> = stay
-        .iter()
-        .map(|(_, to, inventory)| {
-            let fewer = topics.iter().filter(|(name, topic)| {
-                queues(name, inventory).is_none_or(|q| q < topic.write_queues)
-            });
-            PlannedMetadataCopy {
-                from: from.to_owned(),
-                to: to.clone(),
-                topics: fewer.map(|(name, _)| (*name).clone()).collect(),
-                consumer_groups: own
-                    .consumer_groups
-                    .difference(&inventory.consumer_groups)
-                    .cloned()
-                    .collect(),
-                ..PlannedMetadataCopy::default()
-            }
+        .filter(|(name, topic)| {
+            topic.logical_queues.is_none() && needs_more_queues(cluster, name, topic, staying)
         })
-        .filter(|copy| !copy.topics.is_empty() || !copy.consumer_groups.is_empty())
         .collect();
+
+    let mut copies = Vec::new();
+    for (_, to, inventory) in staying {
+        let topics = topics_to_move.iter().filter(|(name, topic)| {
+            let existing = inventory.topics.get(name.as_str());
+            existing.is_none_or(|existing| existing.write_queues < topic.write_queues)
+        });
+        let consumer_groups = leaving
+            .consumer_groups
+            .difference(&inventory.consumer_groups);
+
+        let copy = PlannedMetadataCopy {
+            from: from.to_owned(),
+            to: to.clone(),
+            topics: topics.map(|(name, _)| (*name).clone()).collect(),
+            consumer_groups: consumer_groups.cloned().collect(),
+            ..PlannedMetadataCopy::default()
+        };
+        if !copy.topics.is_empty() || !copy.consumer_groups.is_empty() {
+            copies.push(copy);
+        }
+    }
     if !copies.is_empty() {
         return copies;
     }
 
-    // The readers follow when the topics are there. No other group may know them.
+    // The readers are copied once the topics are there. The leaving group may be the only one that
+    // knows them.
     let from = from.to_owned();
     let ignored_groups = &cluster.broker.scale_in.ignored_consumer_groups;
-    stay.iter()
+    staying
+        .iter()
         .flat_map(|(_, to, inventory)| {
-            missing_readers(to, inventory, [(&from, own)].into_iter(), ignored_groups)
+            missing_readers(
+                to,
+                inventory,
+                [(&from, leaving)].into_iter(),
+                ignored_groups,
+            )
         })
         .collect()
 }
 
-/// The list of an order topic without the broker that leaves, or with all these brokers; `None` if
-/// it is right already. A list never becomes empty.
+/// Whether the `staying` groups lack a topic of the leaving group, or together have fewer writable
+/// queues of it. The queues of fenced groups do not count.
+fn needs_more_queues(
+    cluster: &ValidatedClusterSpec,
+    name: &str,
+    topic: &TopicSummary,
+    staying: &[GroupInventory],
+) -> bool {
+    let queue_counts: Vec<i32> = staying
+        .iter()
+        .filter(|(group, ..)| may_take_messages(cluster, *group))
+        .filter_map(|(.., inventory)| Some(inventory.topics.get(name)?.write_queues))
+        .collect();
+    queue_counts.is_empty() || queue_counts.iter().sum::<i32>() < topic.write_queues
+}
+
+/// Returns the corrected queue list of an order topic, or `None` if `list` is already correct.
+///
+/// The `leaving` broker is removed from the list. The brokers in `queues` are added if no broker is
+/// leaving, or if the list would otherwise become empty.
 fn corrected_order_conf(
     list: &str,
     leaving: Option<&str>,
     queues: &[(String, i32)],
 ) -> Option<String> {
-    let name = |entry: &str| entry.split(':').next().unwrap_or_default().to_owned();
-    let listed: Vec<&str> = list.split(';').filter(|entry| !entry.is_empty()).collect();
-    let mut new: Vec<String> = listed
+    let broker_of = |entry: &str| entry.split(':').next().unwrap_or_default().to_owned();
+    let old_entries: Vec<&str> = list.split(';').filter(|entry| !entry.is_empty()).collect();
+    let mut new_entries: Vec<String> = old_entries
         .iter()
-        .filter(|entry| leaving != Some(&name(entry)))
+        .filter(|entry| leaving != Some(&broker_of(entry)))
         .map(|entry| (*entry).to_owned())
         .collect();
-    if leaving.is_none() || new.is_empty() {
+
+    if leaving.is_none() || new_entries.is_empty() {
         let missing = queues
             .iter()
-            .filter(|(broker, _)| !listed.iter().any(|entry| name(entry) == *broker));
-        new.extend(missing.map(|(broker, queues)| format!("{broker}:{queues}")));
+            .filter(|(broker, _)| !old_entries.iter().any(|entry| broker_of(entry) == *broker));
+        new_entries.extend(missing.map(|(broker, queues)| format!("{broker}:{queues}")));
     }
-    (!new.is_empty() && new != listed).then(|| new.join(";"))
+
+    (!new_entries.is_empty() && new_entries != old_entries).then(|| new_entries.join(";"))
 }
 
 #[cfg(test)]

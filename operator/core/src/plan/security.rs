@@ -18,27 +18,30 @@ use crate::spec_hash::fingerprint;
 use crate::validate::{PasswordRotation, SecuritySettings, ValidatedClusterSpec, ValidatedTlsSpec};
 
 impl PasswordRotation {
-    /// The next step to this number: first all brokers know both, then they sign with the new one,
-    /// then they forget the old one.
-    fn step_towards(wanted: i32, pods: &[&ObservedPod]) -> Self {
-        let of_brokers = || pods.iter().filter_map(|pod| pod.signs);
-        let in_use: BTreeSet<i32> = of_brokers().map(|signs| signs.with).collect();
-        let all_know = |number| {
-            let mut all = of_brokers();
-            all.all(|signs| signs.with == number || signs.knows == Some(number))
-        };
-        let others: Vec<i32> = in_use.iter().copied().filter(|n| *n != wanted).collect();
-        match others[..] {
-            [] => Self::only(wanted),
-            [old] if all_know(wanted) => Self {
-                with: wanted,
+    /// Returns the next step towards the password with the number `desired`. First all brokers
+    /// learn both passwords, then they sign with the new one, and then they forget the old one.
+    fn step_towards(desired: i32, pods: &[&ObservedPod]) -> Self {
+        let rotations = || pods.iter().filter_map(|pod| pod.signs);
+        let numbers_in_use: BTreeSet<i32> = rotations().map(|signs| signs.with).collect();
+        let other_numbers: Vec<i32> = numbers_in_use
+            .into_iter()
+            .filter(|number| *number != desired)
+            .collect();
+        let is_known_everywhere =
+            rotations().all(|signs| signs.with == desired || signs.knows == Some(desired));
+
+        match other_numbers[..] {
+            [] => Self::only(desired),
+            [old] if is_known_everywhere => Self {
+                with: desired,
                 knows: Some(old),
             },
             [old] => Self {
                 with: old,
-                knows: Some(wanted),
+                knows: Some(desired),
             },
-            // Another number was wanted before. All brokers know both of these.
+            // An earlier rotation was interrupted. All brokers know both of its passwords, so it is
+            // finished first.
             [old, newer, ..] => Self {
                 with: newer,
                 knows: Some(old),
@@ -53,7 +56,8 @@ impl ValidatedTlsSpec {
         !self.checks || self.secret == secret || self.extra_ca.as_deref() == Some(secret)
     }
 
-    /// The step between no TLS and TLS: the server has its certificate, and requires none.
+    /// Returns the intermediate step between no TLS and TLS: the server has its certificate, but
+    /// requires none from its peers.
     fn unchecked(&self) -> Self {
         Self {
             secret: self.secret.clone(),
@@ -63,99 +67,120 @@ impl ValidatedTlsSpec {
         }
     }
 
-    /// The next step to `wanted`. Once servers check peers, only a spec without TLS ends that.
+    /// Returns the next step towards the `desired` TLS settings. Once the servers verify their
+    /// peers, they stop doing so only for a spec without TLS.
     fn step_towards(
-        wanted: Option<&Self>,
+        desired: Option<&Self>,
         pods: &[&ObservedPod],
         gate: &SafetyGate<'_>,
     ) -> Option<Self> {
-        let running: Vec<&Self> = pods.iter().filter_map(|pod| pod.tls.as_ref()).collect();
-        let checking = running.iter().find(|tls| tls.checks);
-        let Some(wanted) = wanted else {
-            return checking.map(|tls| tls.unchecked());
+        let running_settings: Vec<&Self> = pods.iter().filter_map(|pod| pod.tls.as_ref()).collect();
+        let verifying_settings = running_settings.iter().find(|tls| tls.checks);
+
+        // TLS is turned off only after all servers have stopped verifying their peers.
+        let Some(desired) = desired else {
+            return verifying_settings.map(|tls| tls.unchecked());
         };
-        let other_secrets: BTreeSet<&String> = running
+
+        // While some servers have no certificate or another one, none verifies its peers, unless
+        // that would weaken the protection.
+        let other_secrets: BTreeSet<&String> = running_settings
             .iter()
             .map(|tls| &tls.secret)
-            .filter(|secret| **secret != wanted.secret)
+            .filter(|secret| **secret != desired.secret)
             .collect();
-        let unchecked = wanted.unchecked();
-        if (running.len() < pods.len() || !other_secrets.is_empty())
+        let unchecked = desired.unchecked();
+        if (running_settings.len() < pods.len() || !other_secrets.is_empty())
             && gate.check(GatedStep::ChangeTls(&unchecked)).is_ok()
         {
             return Some(unchecked);
         }
+
         // First all servers trust both authorities, then they present the new certificate, then
         // they drop the old authority.
         let (secret, extra_ca) = match Vec::from_iter(other_secrets)[..] {
-            [] => (&wanted.secret, None),
-            [old] if running.iter().all(|tls| tls.accepts(&wanted.secret)) => {
-                (&wanted.secret, Some(old))
+            [] => (&desired.secret, None),
+            [old]
+                if running_settings
+                    .iter()
+                    .all(|tls| tls.accepts(&desired.secret)) =>
+            {
+                (&desired.secret, Some(old))
             }
-            [old] => (old, Some(&wanted.secret)),
-            // An interrupted change: the servers agree on one of its two Secrets first.
+            [old] => (old, Some(&desired.secret)),
+            // An earlier change was interrupted, so the servers first agree on one of its two
+            // Secrets.
             [first, second, ..] => (first, Some(second)),
         };
         Some(Self {
             secret: secret.clone(),
             extra_ca: extra_ca.cloned(),
-            ..wanted.clone()
+            ..desired.clone()
         })
     }
 }
 
-/// What the servers should use for now, on the way to what the spec asks for.
+/// Returns the security settings that the servers should use for now, on the way to those of the
+/// spec.
 pub fn effective_security(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> SecuritySettings {
-    let wanted = &cluster.security;
+    let desired = &cluster.security;
     let pods = Vec::from_iter(observed.staying_pods());
+
     let name_servers = observed.records.get(&names::name_server(&cluster.name));
-    let applied = name_servers.and_then(|record| record.applied.template.spec.as_ref());
-    let tls = match applied.filter(|_| observed.unusable_tls_secret.is_some()) {
-        // TLS stays as it is, and all other changes go on.
-        Some(applied) => tls_of(applied),
-        None => {
+    let applied_pod = name_servers.and_then(|record| record.applied.template.spec.as_ref());
+    let tls = match applied_pod {
+        // While the new Secret is unusable, TLS stays as it is, and all other changes continue.
+        Some(applied_pod) if observed.unusable_tls_secret.is_some() => tls_of(applied_pod),
+        _ => {
             let gate = SafetyGate::new(cluster, observed);
-            ValidatedTlsSpec::step_towards(wanted.tls.as_ref(), &pods, &gate)
+            ValidatedTlsSpec::step_towards(desired.tls.as_ref(), &pods, &gate)
         }
     };
-    // Until no broker refuses requests without a user, all servers and the operator need theirs.
-    let enforced = pods.iter().any(|pod| pod.enforces_users);
-    let passing = enforced.then_some(SecurityEnforcementMode::Permissive);
-    let last = pods.iter().find_map(|pod| pod.signs);
-    let signs = match (wanted.authentication, passing, last) {
-        (Some(_), ..) => PasswordRotation::step_towards(wanted.signs.with, &pods),
-        (None, Some(_), Some(last)) => PasswordRotation::step_towards(last.with, &pods),
-        (None, ..) => wanted.signs,
+
+    // As long as any broker rejects unauthenticated requests, all servers and the operator keep
+    // their credentials, even if the spec has turned authentication off.
+    let is_enforced = pods.iter().any(|pod| pod.enforces_users);
+    let transitional_mode = is_enforced.then_some(SecurityEnforcementMode::Permissive);
+    let running_rotation = pods.iter().find_map(|pod| pod.signs);
+    let signs = if desired.authentication.is_some() {
+        PasswordRotation::step_towards(desired.signs.with, &pods)
+    } else if is_enforced && let Some(rotation) = running_rotation {
+        PasswordRotation::step_towards(rotation.with, &pods)
+    } else {
+        desired.signs
     };
+
     SecuritySettings {
-        authentication: wanted.authentication.or(passing),
+        authentication: desired.authentication.or(transitional_mode),
         signs,
         tls,
-        ..wanted.clone()
+        ..desired.clone()
     }
 }
 
-/// Lets a cluster have what its servers should use for now.
+/// Replaces the security settings in `cluster` with those that its servers should use for now.
 pub(crate) fn apply_effective_security(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) {
-    let now = effective_security(cluster, observed);
-    if now == cluster.security {
+    let effective = effective_security(cluster, observed);
+    if effective == cluster.security {
         return;
     }
-    // Each step is a change that the user has asked for. Without a fingerprint of its own, it would
-    // wait like a change that came with a new version of the operator.
-    let step = now.fingerprint_fields();
+
+    // Each step is part of a change that the user has requested, so it needs a fingerprint of its
+    // own. Otherwise it would look like an update of the operator, and would wait for the cluster's
+    // turn.
+    let step = effective.fingerprint_fields();
     let asked = &mut cluster.asked;
-    if now.tls != cluster.security.tls {
+    if effective.tls != cluster.security.tls {
         asked.name_server = fingerprint(&json!({"spec": asked.name_server, "tls": step["tls"]}));
     }
     asked.broker = fingerprint(&json!({"spec": asked.broker, "step": step}));
-    cluster.security = now;
+    cluster.security = effective;
 }
 
 #[cfg(test)]
@@ -166,7 +191,7 @@ mod tests {
     use crate::fixtures::{cluster, healthy};
     use crate::plan::plan;
 
-    /// Lets all pods restart with what the plan asks for. Returns it.
+    /// Restarts all pods with the planned settings, and returns their TLS settings as text.
     fn roll(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> String {
         let next = plan(cluster, observed).cluster;
         *observed = healthy(&next);
@@ -234,8 +259,8 @@ mod tests {
         }
     }
 
-    /// Restarts at most `limit` outdated pods, one at a time, and returns their number. After each,
-    /// all servers must enforce TLS, check their peers and accept each other.
+    /// Restarts at most `limit` outdated pods, one at a time, and returns their number. After each
+    /// restart, all servers must enforce TLS, verify their peers and accept each other.
     fn restart_pods(
         cluster: &ValidatedClusterSpec,
         observed: &mut ObservedCluster,
@@ -324,7 +349,7 @@ mod tests {
         assert_eq!(steps(2), (1, Some(2)));
         assert_eq!(steps(2), (2, Some(1)));
         assert_eq!(steps(2), (2, None));
-        // Somebody changes it again before all know the last one.
+        // The user rotates the password again before all brokers know the previous one.
         assert_eq!(steps(3), (2, Some(3)));
         assert_eq!(
             [steps(4), steps(4), steps(4)],

@@ -1,7 +1,7 @@
 //! During a rolling restart, a message is sent through each broker group and read back.
 //!
-//! A group that has passed this check and fails it later stops the rolling restart. One that never
-//! passed does not, because the change may be its repair.
+//! A group that has passed this check and fails it later stops the rolling restart. A group that
+//! has never passed does not stop it, because the change may be what repairs the group.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use crate::names;
 use crate::record::RolloutRecord;
 use crate::validate::{SendCheckFailure, ValidatedClusterSpec};
 
+/// All broker pods, each with the number of its group.
 fn brokers(observed: &ObservedCluster) -> impl Iterator<Item = (i32, &ObservedPod)> {
     observed
         .pods
@@ -18,50 +19,76 @@ fn brokers(observed: &ObservedCluster) -> impl Iterator<Item = (i32, &ObservedPo
         .filter_map(|pod| Some((names::group_of(&pod.name)?, pod)))
 }
 
-/// The brokers to check now if they are masters, with their groups. There are none outside of a
-/// rolling restart, and none while it waits for a pod anyway.
+/// The brokers that need a send check now if they are masters, each with the number of its group.
+///
+/// The list is empty outside of a rolling restart, and while the restart waits for a pod anyway.
 pub fn required_send_checks<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
 ) -> Vec<(i32, &'a ObservedPod)> {
-    let is_outdated = |(group, pod): (i32, &ObservedPod)| {
-        let set = names::broker_group(&cluster.name, group);
-        let file = observed
-            .config_files
-            .get(&set)
-            .and_then(|all| all.get(&format!("{}.conf", pod.name)));
-        let running = pod.server.as_ref().and_then(|s| s.config_hash.as_ref());
-        pod.restart.is_some()
-            || target_revision(observed.stateful_set(&set))
-                .is_some_and(|target| pod.revision != Some(target))
-            || file
-                .zip(running)
-                .is_some_and(|(file, running)| config_hash(file.as_bytes()) != *running)
-    };
+    // During a migration, the logs must stay comparable with those of the old masters.
+    if cluster.paused || cluster.broker.migration.is_some() {
+        return Vec::new();
+    }
+
     let is_removed = |(group, pod): (i32, &ObservedPod)| {
         !cluster.broker.desired_groups.contains(&group)
             || names::ordinal_of(&pod.name) >= Some(cluster.broker.replicas_per_group)
     };
-    let name_servers = observed.records.get(&names::name_server(&cluster.name));
-    let staying = || brokers(observed).filter(|broker| !is_removed(*broker));
-    // While a cluster moves in, its logs must stay comparable with those of the old masters.
-    if cluster.paused
-        || cluster.broker.migration.is_some()
-        || staying().any(|(_, pod)| !pod.ready && !pod.ignored)
-        || !staying().any(is_outdated) && name_servers.is_none_or(|r| r.rollout.passed.is_empty())
-    {
+    let kept_brokers = || brokers(observed).filter(|broker| !is_removed(*broker));
+    let waits_for_pod = kept_brokers().any(|(_, pod)| !pod.ready && !pod.ignored);
+    if waits_for_pod {
         return Vec::new();
     }
-    let is_open = |pod: &ObservedPod| {
+
+    let has_passed_groups = observed
+        .records
+        .get(&names::name_server(&cluster.name))
+        .is_some_and(|record| !record.rollout.passed.is_empty());
+    let is_rolling = has_passed_groups
+        || kept_brokers().any(|(group, pod)| is_outdated(cluster, observed, group, pod));
+    if !is_rolling {
+        return Vec::new();
+    }
+
+    let is_writable = |pod: &ObservedPod| {
         pod.server
             .as_ref()
-            .is_some_and(|s| allows_writes(s.values.get(PERMISSION)))
+            .is_some_and(|server| allows_writes(server.values.get(PERMISSION)))
     };
-    staying()
-        .filter(|(_, pod)| !pod.ignored && is_open(pod))
+    kept_brokers()
+        .filter(|(_, pod)| !pod.ignored && is_writable(pod))
         .collect()
 }
 
+/// Whether a broker has to restart: on request, or for a new pod template or configuration file.
+fn is_outdated(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+    pod: &ObservedPod,
+) -> bool {
+    let stateful_set = names::broker_group(&cluster.name, group);
+    let has_old_revision = target_revision(observed.stateful_set(&stateful_set))
+        .is_some_and(|target| pod.revision != Some(target));
+
+    let file = observed
+        .config_files
+        .get(&stateful_set)
+        .and_then(|files| files.get(&format!("{}.conf", pod.name)));
+    let running_hash = pod
+        .server
+        .as_ref()
+        .and_then(|server| server.config_hash.as_ref());
+    let has_old_config = || {
+        file.zip(running_hash)
+            .is_some_and(|(file, hash)| config_hash(file.as_bytes()) != *hash)
+    };
+
+    pod.restart.is_some() || has_old_revision || has_old_config()
+}
+
+/// The results of this reconcile's send checks, each with its group and pod.
 fn results(
     observed: &ObservedCluster,
 ) -> impl Iterator<Item = (i32, &ObservedPod, &Result<(), String>)> {
@@ -69,34 +96,34 @@ fn results(
         .filter_map(|(group, pod)| Some((group, pod, pod.server.as_ref()?.send_check.as_ref()?)))
 }
 
-/// The groups that have just passed.
+/// The groups that have passed the send check in this reconcile.
 pub(super) fn passed(observed: &ObservedCluster) -> impl Iterator<Item = i32> {
     results(observed).filter_map(|(group, _, result)| result.is_ok().then_some(group))
 }
 
-/// The groups that have passed before, and fail now.
+/// The groups that have passed the send check earlier in this rolling restart, and fail it now.
 pub(super) fn failures(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     record: &RolloutRecord,
 ) -> BTreeMap<i32, SendCheckFailure> {
     let failure = |(group, pod, result): (i32, &ObservedPod, &Result<(), String>)| {
-        let spec = record.passed.get(&group)?;
+        let passed_spec_hash = record.passed.get(&group)?;
         let error = result.as_ref().err()?;
         let failure = SendCheckFailure {
             why: format!("{} no longer passes the send check: {error}", pod.name),
-            has_other_spec: *spec != cluster.asked.broker,
+            has_other_spec: *passed_spec_hash != cluster.asked.broker,
         };
         Some((group, failure))
     };
     results(observed).filter_map(failure).collect()
 }
 
-/// What a rolling restart waits for while a group fails.
+/// The status message of a rolling restart that waits because a group fails the send check.
 pub(super) fn waiting(cluster: &ValidatedClusterSpec) -> Option<String> {
     let (_, failure) = cluster.rollout.send_failures.first_key_value()?;
     Some(format!(
-        "{}; the annotation rocketcluster.io/ignore=true on this pod lets the rolling restart go on",
+        "{}; to continue the rolling restart anyway, annotate this pod with rocketcluster.io/ignore=true",
         failure.why
     ))
 }

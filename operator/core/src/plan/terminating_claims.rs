@@ -1,8 +1,8 @@
-//! Claims that somebody has deleted while their pods run.
+//! PersistentVolumeClaims that were deleted while their pods are still running.
 //!
-//! Kubernetes keeps such a claim until its pod ends, and the deletion cannot be taken back. So a
-//! step that ends the pod deletes a volume, and the gate treats it like that. A person goes on by
-//! deleting the pod, with or without saving the volume first.
+//! Kubernetes keeps such a claim until its pod ends, and the deletion cannot be undone. So any step
+//! that stops the pod also deletes a volume, and the gate treats it as such. The user resolves this
+//! by deleting the pod, with or without saving the volume first.
 
 use super::gate::{GatedStep, SafetyGate};
 use super::{ObservedCluster, OutdatedPod, RefusalReason, RejectedSpecChange, desired_pods};
@@ -10,49 +10,58 @@ use crate::build::{CLAIM, DesiredKubeObjects, disruption_budget};
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
 
-/// Lets a PersistentVolume outlive its claim, and reserves it for the next claim with that name.
+/// A patch that lets a PersistentVolume outlive its claim, and reserves it for the next claim with
+/// the same name.
 const RESERVE_VOLUME: &str =
     r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain","claimRef":{"uid":null}}}"#;
 
-/// Keeps a cluster awake, and its name servers at their number, while that keeps a claim. Returns
-/// why, if it does. This needs no reports of servers, because it decides which of them are asked.
+/// Postpones hibernation and the removal of name servers while stopping a pod would delete its
+/// claim. Returns a status message if something is postponed.
+///
+/// This must not depend on the servers' reports, because it decides which servers are queried.
 pub fn postpone_stops(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<String> {
     let gate = SafetyGate::new(cluster, observed);
-    let blocker = |set: &String| Some(gate.check(GatedStep::StopPods(set)).err()?.why);
+    let stop_blocker = |set: &String| Some(gate.check(GatedStep::StopPods(set)).err()?.why);
     let name_servers = names::name_server(&cluster.name);
-    let groups = observed
-        .groups()
-        .map(|group| names::broker_group(&cluster.name, group));
-    let stays_awake = groups
-        .chain([name_servers.clone()])
-        .take_while(|_| cluster.hibernated)
-        .find_map(|set| blocker(&set))
-        .or_else(|| {
-            // Its pods would wake up on nodes that may not reach their volumes.
-            let group = cluster
-                .hibernated
-                .then(|| super::pools::moving_group(cluster, observed))??;
-            let name = cluster.broker.name(group);
-            Some(format!("{name} is moving to another storage class"))
-        });
-    let kept = observed
+
+    let hibernation_blocker = if cluster.hibernated {
+        observed
+            .groups()
+            .map(|group| names::broker_group(&cluster.name, group))
+            .chain([name_servers.clone()])
+            .find_map(|set| stop_blocker(&set))
+            .or_else(|| {
+                // The group's pods would wake up on nodes that may not reach their volumes.
+                let group = super::pools::moving_group(cluster, observed)?;
+                let name = cluster.broker.name(group);
+                Some(format!("{name} is moving to another storage class"))
+            })
+    } else {
+        None
+    };
+    let blocked_scale_in = observed
         .running_size(&name_servers)
         .filter(|size| *size > cluster.name_server.replicas)
-        .and_then(|size| Some((size, blocker(&name_servers)?)));
-    cluster.hibernated &= stays_awake.is_none();
-    if let Some((size, _)) = kept {
+        .and_then(|size| Some((size, stop_blocker(&name_servers)?)));
+
+    if hibernation_blocker.is_some() {
+        cluster.hibernated = false;
+    }
+    if let Some((size, _)) = blocked_scale_in {
         cluster.name_server.replicas = size;
     }
-    stays_awake
-        .map(|why| format!("the cluster hibernates later: {why}"))
-        .or(kept.map(|(_, why)| format!("name servers are removed later: {why}")))
+
+    hibernation_blocker
+        .map(|why| format!("hibernation is postponed: {why}"))
+        .or(blocked_scale_in
+            .map(|(_, why)| format!("the removal of name servers is postponed: {why}")))
 }
 
-/// Keeps node drains from the pods that the operator may not stop either, and tells the user how to
-/// go on.
+/// Adds a PodDisruptionBudget for each pod that the operator may not stop, so that a node drain
+/// cannot stop it either. Returns refusals that tell the user how to proceed.
 pub(super) fn protect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -61,17 +70,19 @@ pub(super) fn protect(
 ) -> Vec<RejectedSpecChange> {
     let gate = SafetyGate::new(cluster, observed);
     let mut pods = desired_pods(cluster);
-    // Brokers first: a long message is cut off.
+    // Brokers come first, because a long status message is truncated.
     pods.reverse();
+
     let mut refusals = Vec::new();
-    for wanted in pods {
-        let name = &wanted.pod;
+    for desired in pods {
+        let name = &desired.pod;
         let Some((pod, volume)) = observed.claim_holder(name) else {
             continue;
         };
-        let verdict = match gate.check(GatedStep::StopPod(&wanted)) {
+
+        let problem = match gate.check(GatedStep::StopPod(&desired)) {
             Err(blocker) => {
-                let budget = disruption_budget::of_pod(cluster, name, wanted.component);
+                let budget = disruption_budget::of_pod(cluster, name, desired.component);
                 objects.pod_disruption_budgets.push(budget);
                 blocker.why
             }
@@ -80,12 +91,14 @@ pub(super) fn protect(
                 "the claim {CLAIM}-{name} is being deleted, and other brokers have its messages"
             ),
         };
+
         refusals.push(RejectedSpecChange {
             reason: RefusalReason::ClaimTerminating,
             message: format!(
-                "{verdict}. Remedy: to keep the volume, first run `kubectl patch pv {volume} -p '{RESERVE_VOLUME}'`, and block new pods until it is bound again, as in docs/operations.md. Then `kubectl delete pod {name}` starts the pod again: with this volume, or without the patch with an empty one"
+                "{problem}. Remedy: to keep the volume, first run `kubectl patch pv {volume} -p '{RESERVE_VOLUME}'`, and block new pods until it is bound again, as in docs/operations.md. Then `kubectl delete pod {name}` restarts the pod: with this volume if you have patched it, otherwise with an empty one"
             ),
         });
     }
+
     refusals
 }

@@ -180,7 +180,7 @@ fn unready_brokers_keep_running_while_the_new_name_server_does_not() {
         "2m-2s-sync",
         "dledger",
     ] {
-        // Without a reason, the pod is still pulling its image or waits for a volume.
+        // If no reason is given, the pod is still pulling its image or waiting for a volume.
         for trouble in [
             None,
             Some("ImagePullBackOff"),
@@ -227,7 +227,7 @@ fn a_bad_image_stops_at_one_of_the_brokers_whose_sidecars_fail() {
     first.revision = Some("r2".to_owned());
     first.server = None;
     assert_eq!(restart(&plan(&cluster, &observed)), None);
-    // A broker that does not run has nothing to lose.
+    // Restarting a broker that is not running loses nothing.
     pod(&mut observed, "demo-broker-1-0").server = None;
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-1-0"));
 }
@@ -319,7 +319,7 @@ fn volumes_keep_the_size_they_have() {
     );
 }
 
-/// A healthy cluster, with reports of the brokers about their groups.
+/// A healthy cluster whose brokers report the replication state of their groups.
 fn with_replication(cluster: &ValidatedClusterSpec) -> ObservedCluster {
     let mut observed = healthy(cluster);
     for wanted in desired_pods(cluster) {
@@ -455,7 +455,7 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
         Some("demo-broker-1-1 does not follow demo-broker-1-0")
     );
 
-    // The master sees this slave under the address of a proxy, so the slave's own report counts.
+    // The master sees this slave under a proxy's address, so the slave's own report is used.
     let mut behind_a_proxy = observed.clone();
     pod(&mut behind_a_proxy, "demo-broker-1-1").ip = Some("192.0.2.1".to_owned());
     assert_eq!(
@@ -529,7 +529,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
         )
     );
 
-    // If a pod does not come back, the message still has the numbers.
+    // If a pod does not come back, the message still includes the member counts.
     let mut away = observed.clone();
     away.pods.retain(|pod| pod.name != "demo-broker-0-2");
     let held = plan(&cluster, &away);
@@ -577,7 +577,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
         )
     );
 
-    // An unhealthy member does not restart either while it is needed for the majority.
+    // Even an unhealthy member is not restarted while it is needed for the majority.
     pod(&mut observed, "demo-broker-0-0").ready = false;
     assert_eq!(restart(&plan(&cluster, &observed)), None);
 
@@ -597,10 +597,10 @@ fn a_majority_of_members_that_are_caught_up_stays() {
         assert_eq!(restart(&next), expected);
         if let Some(restart) = next.restarts().first().cloned() {
             pod(&mut observed, &restart.pod).revision = Some("r2".to_owned());
-            // It stays behind, and does not restart again.
+            // The member keeps lagging, and is not restarted again.
         }
         if expected == Some("demo-broker-0-4") {
-            // The next member that may not vote waits, because this one is new and unhealthy.
+            // The next member without a vote waits, because the restarted one is still unhealthy.
             assert_eq!(restart(&plan(&cluster, &observed)), None);
             peer(&mut observed, "n4", |peer| peer.lag_bytes = 0);
         }
@@ -801,7 +801,8 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     );
     assert_eq!(step.leader, "demo-broker-0-4");
 
-    // The member was removed from the group, so its pod goes. Meanwhile no other pod does.
+    // The member has been removed from the group, so its pod is deleted. No other pod is deleted
+    // meanwhile.
     let mut gone = observed.clone();
     for pod in &mut gone.pods {
         let server = pod.server.as_mut().unwrap();
@@ -876,7 +877,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
     );
     assert_eq!(
         first.waiting.message(),
-        Some("demo-broker-0-2 goes when demo-broker-0-0 runs with its new settings")
+        Some("demo-broker-0-2 is removed when demo-broker-0-0 runs with its new settings")
     );
 
     let mut relieved = observed.clone();
@@ -910,7 +911,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
     assert_eq!(replicas(&held), Some(3));
     assert_eq!(
         held.waiting.message(),
-        Some("demo-broker-0-2 goes when demo-broker-0-1 has caught up")
+        Some("demo-broker-0-2 is removed when demo-broker-0-1 has caught up")
     );
     assert_eq!(replicas(&plan(&sync(2), &observed)), Some(2));
 

@@ -1,10 +1,11 @@
-//! Keeps what a new version of the operator would change, until it is the cluster's turn.
+//! Holds back what a new version of the operator would change, until it is the cluster's turn.
 //!
-//! The record of a StatefulSet says what its pod template and configuration were made from. If the
-//! new version builds something else although the user asks for the same, the old template and
-//! files stay. A change of the spec brings the new ones along if the pods restart for it anyway,
-//! unless it reverts one that has not worked. A change that reaches only some groups, or one after
-//! the other, brings no new images, so that all groups have the same version.
+//! The record of a StatefulSet says what its pod template and configuration were built from. If the
+//! new version builds something else from the same spec, the old template and files stay.
+//!
+//! A spec change that restarts the pods anyway also applies the new template and files, unless it
+//! reverts a change that has failed. A change that reaches only some groups, or one group after the
+//! other, applies no new images, so that all groups keep the same version.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,8 +19,11 @@ use crate::record::{AppliedPodSettings, AppliedVersion, StatefulSetRecord, confi
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::ValidatedClusterSpec;
 
-/// Stays the same with changes of the spec that restart no pod, such as slaves for a master. A
-/// field that the user sets to the new version's default is a change for the old one.
+/// A fingerprint of the settings that a pending update would give the pods.
+///
+/// Spec changes that restart no pod, such as adding slaves to a master, do not change it. It covers
+/// the user's overrides, because setting a field to the new version's default is a change for the
+/// old version.
 pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &AppliedPodSettings) -> String {
     // Types of k8s-openapi always serialize.
     let template = serde_json::to_string(&built.template).unwrap_or_default();
@@ -27,56 +31,48 @@ pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &AppliedPodSett
     config_hash(format!("{template} {first_file} {}", cluster.asked.overrides).as_bytes())
 }
 
-/// All objects as they should be now, and the update that waits, if there is one.
+/// Builds all objects as they should be now, and returns them with the update that is held back,
+/// if there is one.
 pub(super) fn build_effective(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> (DesiredKubeObjects, Option<PendingUpgrade>) {
     let mut objects = build(cluster);
-    let mut update = None;
     if observed.takes_update {
         return (objects, None);
     }
+
+    let mut update = None;
     let sets = objects.stateful_sets.iter_mut();
-    for (set, map) in sets.zip(&mut objects.config_maps) {
+    for (set, config_map) in sets.zip(&mut objects.config_maps) {
         let name = set.name_any();
         let Some(built) = objects.records.get_mut(&name) else {
             continue;
         };
-        let with_version = |version: &AppliedVersion| {
-            Cow::Owned(StatefulSetRecord {
-                applied: built.applied.clone().with_images_of(version),
-                ..StatefulSetRecord::default()
-            })
-        };
-        let live = if let Some(own) = observed.records.get(&name) {
-            let is_partial = own.applied.spec_hash == built.applied.spec_hash
-                && !own.applied.has_same_spec(&built.applied);
-            match reverted_version(cluster, observed, &name, &built.applied) {
-                Some(good) => with_version(good),
-                None if is_partial => with_version(&own.applied.version()),
-                None => Cow::Borrowed(own),
-            }
-        } else if let Some(version) = observed.inherited_version(cluster, &name) {
-            with_version(&version)
-        } else {
+        let Some(pinned) = pinned_record(cluster, observed, &name, &built.applied) else {
             continue;
         };
-        let new_files = map.data.get_or_insert_default();
-        let files = pinned_files(new_files, &live, observed.config_files.get(&name));
+
+        let built_files = config_map.data.get_or_insert_default();
+        let files = pinned_files(built_files, &pinned, observed.config_files.get(&name));
         let hashes = config_hashes(Some(&files));
         let new = &built.applied;
-        let old = &live.applied;
-        if new.template == old.template && new.config_hashes == hashes {
+        let old = &pinned.applied;
+        let is_unchanged = new.template == old.template && new.config_hashes == hashes;
+        if is_unchanged {
             continue;
         }
-        let pending = Some(fingerprint(cluster, new));
-        if !new.has_same_spec(old) && live.pending_update != pending {
+
+        // A spec change that restarts the pods anyway brings the update along.
+        let pending_update = Some(fingerprint(cluster, new));
+        if !new.has_same_spec(old) && pinned.pending_update != pending_update {
             continue;
         }
+
+        // Keep the old template and files, and record that the update is pending.
         set.spec.get_or_insert_default().template = old.template.clone();
-        *new_files = files;
-        built.pending_update = pending;
+        *built_files = files;
+        built.pending_update = pending_update;
         built.applied = AppliedPodSettings {
             spec_hash: new.spec_hash.clone(),
             pool_settings: new.pool_settings.clone(),
@@ -90,11 +86,41 @@ pub(super) fn build_effective(
             waits: None,
         });
     }
+
     (objects, update)
 }
 
-/// The last good version of a StatefulSet, if the spec has just returned to what it was then, and
-/// no server has run with another image since.
+/// The record with the settings that a StatefulSet keeps while its update is held back. Returns
+/// `None` for a new StatefulSet that inherits no version.
+fn pinned_record<'a>(
+    cluster: &ValidatedClusterSpec,
+    observed: &'a ObservedCluster,
+    stateful_set: &str,
+    built: &AppliedPodSettings,
+) -> Option<Cow<'a, StatefulSetRecord>> {
+    let with_images_of = |version: &AppliedVersion| StatefulSetRecord {
+        applied: built.clone().with_images_of(version),
+        ..StatefulSetRecord::default()
+    };
+    let Some(live) = observed.records.get(stateful_set) else {
+        let version = observed.inherited_version(cluster, stateful_set)?;
+        return Some(Cow::Owned(with_images_of(&version)));
+    };
+
+    // Only the pool or a stage has changed, which does not reach all groups at once.
+    let is_partial_change =
+        live.applied.spec_hash == built.spec_hash && !live.applied.has_same_spec(built);
+    Some(
+        match reverted_version(cluster, observed, stateful_set, built) {
+            Some(last_good) => Cow::Owned(with_images_of(last_good)),
+            None if is_partial_change => Cow::Owned(with_images_of(&live.applied.version())),
+            None => Cow::Borrowed(live),
+        },
+    )
+}
+
+/// The last good version of a StatefulSet, if the spec has just been reverted to the spec of that
+/// version, and no server has run with another image since.
 fn reverted_version<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -105,68 +131,84 @@ fn reverted_version<'a>(
     let components = &observed.records.get(&name_servers)?.rollout.components;
     let is_broker = stateful_set != name_servers;
     let rollout = &components[usize::from(is_broker)];
-    let good = rollout.last_good_version.as_ref()?;
+    let last_good = rollout.last_good_version.as_ref()?;
     let live = observed.records.get(stateful_set)?;
-    // The record is one reconcile behind.
+
+    // The record lags by one reconcile, so the running servers are checked, too.
     let runs_other_image = || {
         let mut servers = observed.pods.iter().filter(|pod| pod.server.is_some());
-        live.applied.image() != good.image.as_deref()
+        live.applied.image() != last_good.image.as_deref()
             && servers.any(|pod| {
-                names::group_of(&pod.name).is_some() == is_broker && pod.image != good.image
+                names::group_of(&pod.name).is_some() == is_broker && pod.image != last_good.image
             })
     };
-    let is_reverted = built.spec_hash == good.spec_hash
+
+    let is_reverted = built.spec_hash == last_good.spec_hash
         && built.spec_hash != live.applied.spec_hash
-        // Otherwise the pods have never got the change.
+        // With this pending update, the pods never got the change that is reverted.
         && live.pending_update != Some(fingerprint(cluster, built));
-    (is_reverted && !rollout.has_run_other_image && !runs_other_image()).then_some(good)
+    (is_reverted && !rollout.has_run_other_image && !runs_other_image()).then_some(last_good)
 }
 
-/// Gives the console the image of the brokers' tools, or else the version of the name servers. Both
-/// may wait for an update or a check.
+/// Gives the console the brokers' tools image, or else the tools image of the name servers'
+/// version. Either may be an older image, while an update or an image check is pending.
 pub(super) fn pin_console(cluster: &ValidatedClusterSpec, objects: &mut DesiredKubeObjects) {
-    let with_tools = objects.records.values().find(|own| own.applied.has_tools());
+    let with_tools = objects
+        .records
+        .values()
+        .find(|record| record.applied.has_tools());
     let name_servers = objects.records.get(&names::name_server(&cluster.name));
     let Some(record) = with_tools.or(name_servers) else {
         return;
     };
-    let deployments = objects.deployments.iter_mut();
-    for pod in deployments.filter_map(|own| own.spec.as_mut()?.template.spec.as_mut()) {
+
+    let pods = objects
+        .deployments
+        .iter_mut()
+        .filter_map(|deployment| deployment.spec.as_mut()?.template.spec.as_mut());
+    for pod in pods {
         if let Some(console) = pod.containers.first_mut() {
             console.image = Some(record.applied.tools_image.clone());
         }
     }
 }
 
-/// The existing files, with the keys of the new ones that running brokers take. If somebody has
-/// edited or deleted them, their content is lost, and only the template can stay.
+/// The existing configuration files, with the dynamic keys of the `new` files.
+///
+/// If the existing files were edited or deleted, their old content is lost. Then the new files are
+/// returned, and only the pod template can be held back.
 fn pinned_files(
     new: &BTreeMap<String, String>,
     live: &StatefulSetRecord,
     existing: Option<&BTreeMap<String, String>>,
 ) -> BTreeMap<String, String> {
-    let mut hashes = live
+    let is_intact = live
         .applied
         .config_hashes
         .iter()
-        .zip(config_hashes(existing));
-    let existing = existing.filter(|_| hashes.all(|(recorded, actual)| *recorded == actual));
+        .zip(config_hashes(existing))
+        .all(|(recorded, actual)| *recorded == actual);
+    let intact_files = if is_intact { existing } else { None };
+
     let pinned = |(name, text): (&String, &String)| {
-        let old = existing.and_then(|files| files.get(name));
+        let old = intact_files.and_then(|files| files.get(name));
         let text = old.map_or_else(|| text.clone(), |old| with_dynamic_part(old, text));
         (name.clone(), text)
     };
     new.iter().map(pinned).collect()
 }
 
-/// The version whose pod settings a cluster has; an older one as long as any pod has its settings.
+/// The operator version whose pod settings the cluster has. It is the older version as long as any
+/// pod still has that version's settings.
 pub fn settings_version(plan: &super::ReconcilePlan) -> Option<String> {
-    let own = &plan.cluster.operator_version;
+    let current = &plan.cluster.operator_version;
     let mut versions = plan
         .objects
         .records
         .values()
         .map(|r| &r.applied.operator_version);
-    let version = versions.find(|version| *version != own).unwrap_or(own);
+    let version = versions
+        .find(|version| *version != current)
+        .unwrap_or(current);
     Some(version.clone()).filter(|version| !version.is_empty())
 }

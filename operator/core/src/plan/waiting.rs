@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-/// Why a cluster is not yet as its spec says. The status names the first one, in this order.
+/// Why a cluster does not match its spec yet. The status names the first reason, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitReason {
     /// Kubernetes refuses to evict the pod that is to restart.
     EvictionRefused,
-    /// A server has not taken the topics that it needs because groups come or go.
+    /// Groups are added or removed, and a server has not accepted the topics that it needs for
+    /// that.
     MetadataCopyFailed,
     /// A leader or the controller has not changed the members of a group.
     MembershipChangeFailed,
@@ -15,10 +16,11 @@ pub enum WaitReason {
     QuorumAtRisk,
     /// A group takes over from a master of Apache RocketMQ.
     Migration,
-    /// A pod is left running, because it keeps a claim that is being deleted.
+    /// A pod is left running, because stopping it would complete the deletion of its claim.
     ClaimTerminating,
     /// A group changes its size, or its pods stop for hibernation.
     Resize,
+    /// A new image has not passed its check yet.
     ImageCheck,
     /// A pod is missing or unhealthy, or its restart has to wait.
     PodsNotReady,
@@ -30,19 +32,20 @@ pub enum WaitReason {
     StorageClass,
     /// A new group does not have all topics yet.
     ScaleOut,
-    /// A broker is fenced when another one can take its messages.
+    /// Fencing a broker waits until another broker can take its messages.
     Fence,
     /// A Secret of the spec cannot be used.
     Secret,
     /// Kubernetes has not seen the last change of a StatefulSet or of the console.
     Revision,
+    /// A volume is being expanded.
     VolumeExpansion,
     /// An address of a listener is missing.
     ExternalAddress,
 }
 
 impl WaitReason {
-    /// The reason of a condition.
+    /// The name of this reason in a condition.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::EvictionRefused => "EvictionRefused",
@@ -72,7 +75,7 @@ impl WaitReason {
 pub struct Waits(BTreeMap<WaitReason, String>);
 
 impl Waits {
-    /// Adds a wait if there is a message, and the reason has none yet.
+    /// Adds a wait, unless `message` is `None` or the reason already has a message.
     pub fn add(&mut self, reason: WaitReason, message: Option<String>) {
         if let Some(message) = message {
             self.0.entry(reason).or_insert(message);
@@ -100,16 +103,16 @@ impl Waits {
         Some((*reason, message))
     }
 
-    /// The sentence of the first reason.
+    /// The message of the first reason.
     pub fn message(&self) -> Option<&str> {
         self.first().map(|(_, message)| message)
     }
 }
 
 impl FromIterator<(WaitReason, Option<String>)> for Waits {
-    fn from_iter<I: IntoIterator<Item = (WaitReason, Option<String>)>>(all: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = (WaitReason, Option<String>)>>(entries: I) -> Self {
         let mut waits = Self::default();
-        for (reason, message) in all {
+        for (reason, message) in entries {
             waits.add(reason, message);
         }
         waits

@@ -94,7 +94,7 @@ fn stages_and_close_reasons_keep_their_names() {
     }));
 }
 
-/// The name servers store the reason, and the status of a cluster has its text.
+/// The name servers store the election reason, and the cluster's status shows it as text.
 #[test]
 fn election_reasons_keep_their_names() {
     for name in [

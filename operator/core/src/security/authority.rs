@@ -1,8 +1,8 @@
 //! The renewal of the operator's own certificate authority (CA), as changes of its Secret.
 //!
-//! `tls.crt` and `tls.key` there are always those of the CA that signs. A renewal has three
-//! [steps](CaRenewalStep). Each changes only the content of Secrets, which servers read again while
-//! they run. A key with an empty value counts as absent.
+//! In that Secret, `tls.crt` and `tls.key` always belong to the CA that signs. A renewal has three
+//! [steps](CaRenewalStep). Each changes only the content of Secrets, which servers reload while
+//! they run. A key with an empty value is treated as absent.
 
 use super::{CA_CERTIFICATE, CERTIFICATE, PRIVATE_KEY, SecretData, generate_ca, value};
 use crate::api::{DurationSpec, RenewalSpec};
@@ -10,7 +10,7 @@ use crate::api::{DurationSpec, RenewalSpec};
 /// The CA that is trusted and does not sign yet.
 const NEXT_CERTIFICATE: &str = "next.crt";
 const NEXT_PRIVATE_KEY: &str = "next.key";
-/// The CA that is still trusted and signs no more.
+/// The CA that is still trusted but no longer signs.
 const PREVIOUS_CERTIFICATE: &str = "previous.crt";
 /// `caRenewal.generation` of the spec when the newest CA was made.
 const GENERATION: &str = "generation";
@@ -34,12 +34,13 @@ pub enum CaRenewalStep {
 }
 
 impl CaRenewalStep {
-    /// The next step, and from when it is due. `expires` is the end of the CA that signs. Times are
-    /// seconds since 1970.
+    /// The next step, and the time at which it is due. `expires` is when the signing CA expires.
+    /// Times are in seconds since 1970.
     pub fn next(authority: &SecretData, expires: i64, spec: RenewalSpec) -> (Self, i64) {
         let number = |key| value(authority, key).parse::<i64>().ok();
         let overlap = spec.overlap.unwrap_or(DEFAULT_OVERLAP);
         let overlap_ends = number(STEP_TIME).unwrap_or(0) + overlap.as_secs();
+
         if !value(authority, NEXT_CERTIFICATE).is_empty() {
             (Self::SignWithNew, overlap_ends.min(expires))
         } else if !value(authority, PREVIOUS_CERTIFICATE).is_empty() {
@@ -65,6 +66,7 @@ impl CaRenewalStep {
     ) -> Result<SecretData, rcgen::Error> {
         let old = |key| value(authority, key);
         let time = now.to_string();
+
         Ok(match self {
             Self::TrustNew => with_next(authority, &generate(cluster, spec, now)?, now),
             Self::SignWithNew => with_values(
@@ -84,17 +86,20 @@ impl CaRenewalStep {
         })
     }
 
-    /// What has happened, for an event.
+    /// Describes the completed step, for a Kubernetes event.
     pub fn describe(self) -> &'static str {
         match self {
-            Self::TrustNew => "ca.crt has a new CA beside the old one: give it to all clients",
+            Self::TrustNew => {
+                "ca.crt now contains a new CA in addition to the old one: distribute it to all clients"
+            }
             Self::SignWithNew => "the new CA signs the certificates; the old one is still trusted",
             Self::DropOld => "the old CA is no longer trusted",
         }
     }
 }
 
-/// The content of the Secret of a new CA, which fulfils all requests for a renewal so far.
+/// The content of the Secret of a new CA. It satisfies all renewals that have been requested so
+/// far.
 ///
 /// # Errors
 ///
@@ -105,19 +110,21 @@ pub fn generate(cluster: &str, spec: RenewalSpec, now: i64) -> Result<SecretData
     Ok(with_values(&made, [(GENERATION, &generation)]))
 }
 
-/// If the servers do not trust the CA, because its Secret was deleted or replaced: the content with
-/// which they move to it as in a renewal. Until then nothing can be signed.
+/// Handles a CA that the servers do not trust, because its Secret was deleted or replaced.
+///
+/// Returns new content for the CA's Secret, with which the servers move to that CA as in a renewal.
+/// Nothing can be signed until they have. Returns `None` if the servers trust the CA.
 pub fn adopt(authority: &SecretData, servers: &SecretData, now: i64) -> Option<SecretData> {
     let trusted = value(servers, CA_CERTIFICATE);
     if trusted.is_empty() || trusted.contains(value(authority, CERTIFICATE)) {
         return None;
     }
-    let lost = [
+    let lost_ca = [
         (CERTIFICATE, trusted),
         (PRIVATE_KEY, ""),
         (PREVIOUS_CERTIFICATE, ""),
     ];
-    Some(with_next(&with_values(authority, lost), authority, now))
+    Some(with_next(&with_values(authority, lost_ca), authority, now))
 }
 
 /// Whether the key of the CA that signs is known. See [`adopt`].
@@ -137,6 +144,7 @@ pub fn is_issuer(authority: &SecretData, secret: &SecretData) -> bool {
     value(secret, CA_CERTIFICATE).starts_with(value(authority, CERTIFICATE))
 }
 
+/// Adds `next` to the CA's Secret, as the CA that is trusted and does not sign yet.
 fn with_next(authority: &SecretData, next: &SecretData, now: i64) -> SecretData {
     with_values(
         authority,

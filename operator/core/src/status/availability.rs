@@ -17,65 +17,83 @@ pub(super) const NO_WRITABLE_BROKER: &str = "NoWritableBroker";
 pub(super) fn available_condition(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
-    wanted: &[DesiredPod],
+    desired: &[DesiredPod],
     groups: &[ObservedBrokerGroup],
 ) -> ConditionUpdate {
     if plan.cluster.hibernated {
         return ConditionUpdate::new(AVAILABLE, false, HIBERNATED, "spec.hibernated is true");
     }
-    let has_name_server = wanted.iter().any(|w| {
-        w.component == ClusterComponent::NameServer
-            && check_healthy(observed, w, None).is_ok()
-            && !is_restarted(plan, &w.pod)
+
+    let has_name_server = desired.iter().any(|pod| {
+        pod.component == ClusterComponent::NameServer
+            && check_healthy(observed, pod, None).is_ok()
+            && !is_restarted(plan, &pod.pod)
     });
     if !has_name_server {
         return ConditionUpdate::new(AVAILABLE, false, "NoNameServer", "no name server is ready");
     }
-    let closed: Vec<String> = groups.iter()
-        .filter_map(|group| {
-            let name = &group.name;
-            match too_few_replicas(observed, group) {
-                Some(ReplicaCounts { required, in_sync, .. }) => Some(format!(
-                    "{name} takes no messages: it needs {required} replicas in sync and has {in_sync}"
-                )),
-                None => (!serves(plan, observed, group)).then(|| format!("{name} takes no messages")),
-            }
-        })
+
+    let closed_groups: Vec<String> = groups
+        .iter()
+        .filter_map(|group| closed_group_message(plan, observed, group))
         .collect();
-    if closed.is_empty() {
+    if closed_groups.is_empty() {
         ConditionUpdate::new(
             AVAILABLE,
             true,
             "AllGroups",
             "all broker groups take messages",
         )
-    } else if closed.len() < groups.len() {
-        ConditionUpdate::new(AVAILABLE, true, "SomeGroups", list(&closed))
+    } else if closed_groups.len() < groups.len() {
+        ConditionUpdate::new(AVAILABLE, true, "SomeGroups", list(&closed_groups))
     } else {
-        ConditionUpdate::new(AVAILABLE, false, NO_WRITABLE_BROKER, list(&closed))
+        ConditionUpdate::new(AVAILABLE, false, NO_WRITABLE_BROKER, list(&closed_groups))
     }
 }
 
-/// The observation is older than the restarts of this reconcile.
+/// Says that a group takes no messages; `None` if it takes them.
+fn closed_group_message(
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+) -> Option<String> {
+    let name = &group.name;
+    if let Some(ReplicaCounts {
+        required, in_sync, ..
+    }) = too_few_replicas(observed, group)
+    {
+        return Some(format!(
+            "{name} takes no messages: it needs {required} replicas in sync and has {in_sync}"
+        ));
+    }
+    (!serves(plan, observed, group)).then(|| format!("{name} takes no messages"))
+}
+
+/// Whether this reconcile restarts the pod. The observation is older, and may still show it as
+/// ready.
 fn is_restarted(plan: &ReconcilePlan, pod: &str) -> bool {
     plan.restarts().iter().any(|restart| restart.pod == pod)
 }
 
-/// Unlike [`ObservedBrokerGroup::takes_messages`], this does not wait until a name server that has
-/// just started knows the master, too.
+/// Whether the group has a master that clients can find and send to.
+///
+/// Unlike [`ObservedBrokerGroup::takes_messages`], this does not require that a name server which
+/// has just started already knows the master.
 fn serves(plan: &ReconcilePlan, observed: &ObservedCluster, group: &ObservedBrokerGroup) -> bool {
     let master = master_pod(observed, group);
     let Some((pod, server)) = master.and_then(|pod| Some((pod, pod.server.as_ref()?))) else {
         return false;
     };
+
     let address = observed.broker_ips.get(&pod.name);
     let is_in_routes = server.registered || address.is_some_and(|ip| server.group_ips.contains(ip));
     // An elected master hands over before it stops.
-    let stops = !plan.cluster.elects_master(group.group)
+    let is_stopping = !plan.cluster.elects_master(group.group)
         && (pod.terminating || is_restarted(plan, &pod.name));
+
     pod.ready
         && is_in_routes
-        && !stops
+        && !is_stopping
         && !group.lacks_copies
         && allows_writes(server.values.get(PERMISSION))
 }
@@ -91,7 +109,7 @@ fn master_pod<'a>(
     observed.pod(&master.pod)
 }
 
-/// The counts of a group whose master has fewer replicas than a send needs.
+/// The replica counts of a group, if its master has fewer replicas in sync than a send needs.
 fn too_few_replicas(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
@@ -102,32 +120,38 @@ fn too_few_replicas(
         required,
         in_sync,
     };
-    // A leader that has lost its majority needs a moment to notice.
-    let of_raft = group
+
+    // In a dledger group, a leader that has lost its majority needs a moment to notice.
+    let raft_counts = group
         .elected
         .as_ref()
         .map(|raft| ReplicaCounts::of_raft(raft.voters.len(), raft.active.len()));
-    // After a change of the mode, a master keeps its role until it restarts.
+
+    // With fixed roles, the running role decides: after a change of the mode, a master keeps its
+    // role until it restarts.
     let is_synchronous = server
         .values
         .get("brokerRole")
         .is_some_and(|role| role == "SYNC_MASTER");
-    let of_fixed_roles = match &server.replication {
+    let fixed_role_counts = match &server.replication {
         ReplicationStatus::Master { slaves, .. } if is_synchronous => {
             Some(counts(2, 1 + slaves.len()))
         }
         _ => None,
     };
-    // The in-sync set shrinks only some seconds after a member is lost.
+
+    // With failover, the members that are up are counted, because the in-sync set shrinks only some
+    // seconds after a member is lost.
     let is_up = |broker: &&ObservedReplica| {
         broker.in_sync == Some(true) || observed.pod(&broker.pod).is_some_and(|pod| pod.ready)
     };
-    let of_failover = group
+    let failover_counts = group
         .failover
         .as_ref()
         .and_then(|_| server.values.get("minInSyncReplicas")?.parse().ok())
         .map(|required| counts(required, group.brokers.iter().filter(is_up).count()));
-    [of_raft, of_fixed_roles, of_failover]
+
+    [raft_counts, fixed_role_counts, failover_counts]
         .into_iter()
         .flatten()
         .find(|counts| counts.is_under_min_in_sync())

@@ -10,8 +10,8 @@ use crate::plan::BackupAgentReport;
 use crate::plan::ObservedCluster;
 use crate::validate::ValidatedClusterSpec;
 
-/// For so many days after a restore the status warns of its credentials: long enough for everybody
-/// to be back from a weekend or a holiday, and no warning for ever.
+/// For how many days after a restore the status warns about revived credentials. It is long enough
+/// for everybody to be back from a weekend or a holiday.
 const WARNING_DAYS: i64 = 7;
 
 /// The reports of the sidecars, with their pods.
@@ -20,14 +20,14 @@ fn reports(observed: &ObservedCluster) -> impl Iterator<Item = (&str, &BackupAge
     pods.filter_map(|pod| Some((pod.name.as_str(), &pod.server.as_ref()?.backups)))
 }
 
-/// In whole seconds, as the API server stores it.
+/// Converts milliseconds since 1970 to a time in whole seconds, as the API server stores it.
 fn time_of(ms: i64) -> Option<Time> {
     Timestamp::from_second(ms / 1_000).ok().map(Time)
 }
 
-/// Brokers whose stores have not been backed up for too long.
+/// The reason and message for `Degraded`, if brokers have not been backed up for too long.
 pub(super) fn overdue(observed: &ObservedCluster) -> Option<(&'static str, String)> {
-    let all: Vec<String> = reports(observed)
+    let sentences: Vec<String> = reports(observed)
         .filter_map(|(pod, report)| {
             Some(format!(
                 "{pod} is not backed up: {}",
@@ -35,32 +35,33 @@ pub(super) fn overdue(observed: &ObservedCluster) -> Option<(&'static str, Strin
             ))
         })
         .collect();
-    (!all.is_empty()).then(|| ("BackupsFail", list(&all)))
+    (!sentences.is_empty()).then(|| ("BackupsFail", list(&sentences)))
 }
 
 fn was_restored(cluster: &ValidatedClusterSpec, previous: Option<&RocketClusterStatus>) -> bool {
     cluster.broker.restored || previous.is_some_and(|status| status.restored)
 }
 
-/// Whether the first broker of each group has been ready. It has what was restored; the others copy
-/// it.
+/// Whether the cluster has started from its backup, which is the case once the first broker of each
+/// group has been ready. That broker has the restored data, and the others copy it.
 pub(super) fn has_begun(
     cluster: &ValidatedClusterSpec,
     brokers: &[BrokerStatus],
     previous: Option<&RocketClusterStatus>,
 ) -> bool {
-    let mut first = cluster
+    let mut first_brokers = cluster
         .broker
         .groups
         .keys()
         .map(|g| names::broker_pod(&cluster.name, *g, 0));
     let is_ready = |pod: String| brokers.iter().any(|row| row.pod == pod && row.ready);
-    cluster.broker.restore.is_some()
-        && (was_restored(cluster, previous) || !brokers.is_empty() && first.all(is_ready))
+
+    let all_are_ready = !brokers.is_empty() && first_brokers.all(is_ready);
+    cluster.broker.restore.is_some() && (was_restored(cluster, previous) || all_are_ready)
 }
 
-/// When a broker was last filled from a backup. Sidecars report that. A cluster with
-/// `bootstrap.restore` may have none, so there it is the time at which it has begun.
+/// When a broker was last restored from a backup, as the backup sidecars report it. A cluster with
+/// `bootstrap.restore` may have no sidecars, so there it is the time at which the cluster started.
 pub(super) fn restored_at(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -84,26 +85,29 @@ pub(super) fn revived_credentials(
     now: &Time,
 ) -> Option<String> {
     cluster.security.authentication?;
-    let at = restored_at?.0;
-    (now.0.as_second() - at.as_second() < WARNING_DAYS * 86_400).then(|| {
+    let restore_time = restored_at?.0;
+    (now.0.as_second() - restore_time.as_second() < WARNING_DAYS * 86_400).then(|| {
         format!(
-            "brokers were restored from a backup at {at}: users, passwords and permissions that were revoked after this backup may be valid again. Those with a RocketUser follow their object; check the others with `rocketctl user list`. This warning ends after {WARNING_DAYS} days"
+            "brokers were restored from a backup at {restore_time}: users, passwords and permissions that were revoked after this backup may be valid again. Users with a RocketUser are reset to match it; check the others with `rocketctl user list`. This warning ends after {WARNING_DAYS} days"
         )
     })
 }
 
-/// The summary of the last drill of each broker. It stays while no sidecar answers.
+/// The summary of each broker's last restore drill. The previous summary is kept while no sidecar
+/// reports a drill.
 pub(super) fn restore_drill(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     previous: Option<&RocketClusterStatus>,
 ) -> Option<RestoreDrillStatus> {
     cluster.broker.backup.as_ref()?.drill.as_ref()?;
+
     let drills =
         || reports(observed).filter_map(|(pod, report)| Some((pod, report.drill.as_ref()?)));
     let Some(oldest) = drills().map(|(_, drill)| drill.time).min() else {
         return previous?.restore_drill.clone();
     };
+
     let failures: Vec<String> = drills()
         .filter_map(|(pod, drill)| {
             Some(format!(
@@ -112,6 +116,7 @@ pub(super) fn restore_drill(
             ))
         })
         .collect();
+
     Some(RestoreDrillStatus {
         succeeded: failures.is_empty(),
         time: time_of(oldest)?,
@@ -129,6 +134,7 @@ pub(super) fn restore_drill(
     })
 }
 
+/// The reason and message for `Degraded`, if the last restore drill has failed.
 pub(super) fn failed_drill(drill: Option<&RestoreDrillStatus>) -> Option<(&'static str, String)> {
     let failed = drill.filter(|drill| !drill.succeeded)?;
     Some(("RestoreDrillFailed", failed.message.clone()))
@@ -144,7 +150,7 @@ mod tests {
     use crate::plan::plan;
     use crate::status::{DEGRADED, SECURITY_WARNING, status};
 
-    /// The status on this day, if the sidecars of the two brokers report this.
+    /// The status on this day, given the reports of the two brokers' sidecars.
     fn status_with(
         broker: &Value,
         reports: [BackupAgentReport; 2],

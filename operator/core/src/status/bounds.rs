@@ -13,12 +13,15 @@ use crate::plan::ObservedCluster;
 /// The rows of `status.waiting` that are reserved for the next step and for the console.
 const OTHER_WAITS: usize = 2;
 
-/// Keeps the brokers of whole groups: first of those with a broker that is not ready, then with one
-/// that is outdated, then of those with the latest elections, which are yet to be sent as events.
+/// Limits `status.brokers` to [`MAX_BROKER_ROWS`], keeping or dropping whole groups.
+///
+/// Groups with a broker that is not ready are kept first, then those with an outdated broker, then
+/// those with the latest elections, for which events may still have to be sent.
 pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
     if status.brokers.len() <= MAX_BROKER_ROWS {
         return;
     }
+
     let rows = status.brokers.chunk_by(|a, b| a.name == b.name);
     let mut groups = Vec::from_iter(status.broker_groups.iter_mut().zip(rows));
     groups.sort_by_cached_key(|(group, rows)| {
@@ -28,36 +31,40 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
             Reverse(group.last_election.as_ref().map(|election| election.time.0)),
         )
     });
-    let mut total = 0;
-    let mut listed = BTreeSet::new();
+
+    let mut row_count = 0;
+    let mut kept_groups = BTreeSet::new();
     for (group, rows) in groups {
-        total += rows.len();
-        if total <= MAX_BROKER_ROWS {
-            listed.insert(group.name.clone());
+        row_count += rows.len();
+        if row_count <= MAX_BROKER_ROWS {
+            kept_groups.insert(group.name.clone());
         } else {
             group.in_sync_set.clear();
             group.last_election = None;
         }
     }
-    status.brokers.retain(|row| listed.contains(&row.name));
+
+    status.brokers.retain(|row| kept_groups.contains(&row.name));
 }
 
-/// Keeps the waits for pods that do not run, because lost volumes are found among them, and then
-/// the oldest, so that no wait loses its start to a newer one.
+/// Limits the number of waits for pods.
+///
+/// Waits for pods that do not run are kept first, because lost volumes are detected among them.
+/// Then the oldest are kept, so that a newer wait cannot displace a wait and reset its start time.
 pub(super) fn truncate_pod_waits(waits: &mut Vec<ClusterWaitStatus>, observed: &ObservedCluster) {
     let bound = MAX_STATUS_ROWS - OTHER_WAITS;
     if waits.len() > bound {
         waits.sort_by_cached_key(|wait| {
-            let runs = observed
+            let is_running = observed
                 .pod(&wait.r#for)
                 .is_some_and(|pod| pod.ip.is_some());
-            (runs, wait.since.0)
+            (is_running, wait.since.0)
         });
         waits.truncate(bound);
     }
 }
 
-/// Keeps the groups that have most left to do.
+/// Limits the rows of `status.migration`, keeping the groups that have the most left to do.
 pub(super) fn truncate_migration(rows: &mut Vec<MigrationStatus>) {
     if rows.len() > MAX_STATUS_ROWS {
         rows.sort_by_key(|row| match row.step {

@@ -13,7 +13,7 @@ use crate::api::{
 use crate::plan::group::{ObservedBrokerGroup, ObservedFailoverGroup};
 use crate::validate::ValidatedClusterSpec;
 
-/// An election, and the return of the other members to the in-sync set, may take this long before
+/// How long an election, and the return of the other members to the in-sync set, may take before
 /// the cluster is `Degraded`.
 const SETTLE_SECONDS: i64 = 10;
 
@@ -24,6 +24,7 @@ fn state_of(
     Some((failover, failover.state.as_ref()?))
 }
 
+/// The name of the pod that has this replica id, or "member N" if it is unknown.
 fn pod_of(failover: &ObservedFailoverGroup, id: ReplicaId) -> String {
     let pod = failover.pods.get(&id).cloned();
     pod.unwrap_or_else(|| format!("member {id}"))
@@ -55,44 +56,51 @@ pub(super) fn last_election(group: &ObservedBrokerGroup) -> Option<ElectionStatu
     })
 }
 
-/// What the user has to know about a group whose members are not all healthy. `rolls`: a planned
-/// restart goes on, in which a member is away for a moment.
+/// The reason and message for `Degraded`, if a missing member leaves a group with failover without
+/// a master, unable to take sends, or with a single copy.
+///
+/// In a rolling restart, a member is expected to be away for a moment, so the group gets more time.
 pub(super) fn degraded_reason(
     cluster: &ValidatedClusterSpec,
     group: &ObservedBrokerGroup,
     waiting: &[ClusterWaitStatus],
-    rolls: bool,
+    in_rolling_restart: bool,
     now: &Time,
 ) -> Option<(&'static str, String)> {
     let failover = group.failover.as_ref()?;
-    let is_planned = rolls || !cluster.failover.is_settled() || failover.state.is_none();
-    let patience = if is_planned {
+    let name = &group.name;
+
+    let is_planned =
+        in_rolling_restart || !cluster.failover.is_settled() || failover.state.is_none();
+    let grace_seconds = if is_planned {
         MISSING_WAIT_SECONDS
     } else {
         SETTLE_SECONDS
     };
-    let waits = || {
+    let is_missing = |pod: &str| {
         waiting
             .iter()
-            .filter(|w| elapsed_seconds(w, now) >= patience)
+            .any(|wait| wait.r#for == pod && elapsed_seconds(wait, now) >= grace_seconds)
     };
-    let missing = group
+    let missing = &group
         .brokers
         .iter()
-        .find(|b| waits().any(|wait| wait.r#for == b.pod));
-    let name = &group.name;
-    let missing = &missing?.pod;
+        .find(|broker| is_missing(&broker.pod))?
+        .pod;
+
     let Some(master) = &group.master else {
-        // Without a report, other conditions say what is wrong with the pods.
-        let unknown = || format!("start {missing}, and a majority of the name servers");
-        let problem = failover
-            .problem
-            .clone()
-            .or(failover.state.as_ref().map(|_| unknown()))?;
+        let problem = match (&failover.problem, &failover.state) {
+            (Some(problem), _) => problem.clone(),
+            (None, Some(_)) => format!("start {missing}, and a majority of the name servers"),
+            // Without a report, other conditions say what is wrong with the pods.
+            (None, None) => return None,
+        };
         return Some(("NoMaster", format!("{name} has no master: {problem}")));
     };
+
     let state = failover.state.as_ref()?;
-    if now.0.as_second() - state.election.time_ms / 1_000 < SETTLE_SECONDS {
+    let is_settling = now.0.as_second() - state.election.time_ms / 1_000 < SETTLE_SECONDS;
+    if is_settling {
         None
     } else if failover.refuses_sends {
         let message = format!(
@@ -100,37 +108,40 @@ pub(super) fn degraded_reason(
         );
         Some(("SendsRefused", message))
     } else if state.in_sync.len() == 1 {
-        let promise = match cluster.mode {
+        let consequence = match cluster.mode {
             ClusterMode::MasterSlaveSync => "acknowledges messages with a single copy",
             _ => "has no slave in sync",
         };
         let message =
-            format!("{master} {promise}, and {name} cannot fail over: bring {missing} back");
+            format!("{master} {consequence}, and {name} cannot fail over: bring {missing} back");
         Some(("SingleCopy", message))
     } else {
         None
     }
 }
 
-/// A sentence for each election that the earlier status did not know, and whether it was planned.
+/// A sentence for each election that is in `after` but not in `before`, and whether the election
+/// was planned.
 pub fn new_elections(
     before: Option<&RocketClusterStatus>,
     after: &RocketClusterStatus,
 ) -> Vec<(String, bool)> {
-    let known = || before.iter().flat_map(|status| &status.broker_groups);
-    let new = after
+    let old_groups = || before.iter().flat_map(|status| &status.broker_groups);
+    let changed_groups = after
         .broker_groups
         .iter()
-        .filter(|new| !known().any(|old| old.name == new.name && old.epoch == new.epoch));
-    new.filter_map(|group| {
-        let election = group.last_election.as_ref()?;
-        let epoch = group.epoch?;
-        let elected = &election.elected;
-        let name = &group.name;
-        let reason = &election.reason;
-        let is_planned = ["Created", "Requested", "MasterResigned"].contains(&reason.as_str());
-        let sentence = format!("{elected} is the master of {name} in epoch {epoch}: {reason}");
-        Some((sentence, is_planned))
-    })
-    .collect()
+        .filter(|new| !old_groups().any(|old| old.name == new.name && old.epoch == new.epoch));
+
+    changed_groups
+        .filter_map(|group| {
+            let election = group.last_election.as_ref()?;
+            let epoch = group.epoch?;
+            let elected = &election.elected;
+            let name = &group.name;
+            let reason = &election.reason;
+            let is_planned = ["Created", "Requested", "MasterResigned"].contains(&reason.as_str());
+            let sentence = format!("{elected} is the master of {name} in epoch {epoch}: {reason}");
+            Some((sentence, is_planned))
+        })
+        .collect()
 }

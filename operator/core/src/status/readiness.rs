@@ -1,6 +1,6 @@
-//! The conditions `Ready`, `Reconciling` and `Stalled`, by which scripts and deployment tools see
-//! whether a change is done. `Stalled` fails such a wait at once, so a wait that is merely long is
-//! no reason for it.
+//! The conditions `Ready`, `Reconciling` and `Stalled`, which tell scripts and deployment tools
+//! whether a change is done. These tools fail at once on `Stalled`, so a wait that is merely long
+//! never sets it.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
@@ -20,7 +20,7 @@ use crate::plan::{
 const NAME_SERVERS_NOT_READY: &str = "NameServersNotReady";
 const BROKERS_NOT_REGISTERED: &str = "BrokersNotRegistered";
 
-/// Whether this condition `Ready` is about servers that are missing outside of a planned restart.
+/// Whether a `Ready` condition reports servers that are missing outside of a planned restart.
 pub fn is_outage(ready: &Condition) -> bool {
     [NAME_SERVERS_NOT_READY, BROKERS_NOT_REGISTERED].contains(&ready.reason.as_str())
 }
@@ -31,13 +31,13 @@ pub(super) struct ReadinessInput<'a> {
     pub observed: &'a ObservedCluster,
     pub groups: &'a [ObservedBrokerGroup],
     /// The unhealthy pods, each with the reason.
-    pub unwell: &'a [(&'a DesiredPod, String)],
+    pub unhealthy_pods: &'a [(&'a DesiredPod, String)],
     pub waiting: &'a [ClusterWaitStatus],
     pub console: Option<&'a ClusterWaitStatus>,
     pub progressing: &'a ConditionUpdate,
     pub scale_in_problem: Option<&'a (&'static str, String)>,
-    /// A rolling restart goes on.
-    pub rolls: bool,
+    /// Whether a rolling restart is in progress.
+    pub in_rolling_restart: bool,
     pub previous: Option<&'a RocketClusterStatus>,
     pub now: &'a Time,
 }
@@ -67,6 +67,7 @@ impl ReadinessInput<'_> {
             })
             .or_else(|| self.unfinished())
             .unwrap_or_else(|| self.ready());
+
         let applied_spec_hash = if ready.status {
             Some(&cluster.spec_hash)
         } else {
@@ -74,6 +75,7 @@ impl ReadinessInput<'_> {
             self.applied_spec_hash()
                 .filter(|hash| cluster.paused || **hash == cluster.spec_hash)
         };
+
         ReadinessVerdict {
             why_not: stalled.or_else(|| reconciling(&ready)),
             applied_spec_hash: applied_spec_hash.cloned(),
@@ -87,41 +89,53 @@ impl ReadinessInput<'_> {
 
     /// The changes of the spec that are not carried out.
     fn refusals(&self) -> impl Iterator<Item = &RejectedSpecChange> {
-        // A request for one pod says nothing about the spec.
+        // A refused rebuild is about a request for one pod, and says nothing about the spec.
         self.plan
             .refusals
             .iter()
             .filter(|refusal| refusal.reason != RefusalReason::RebuildRefused)
     }
 
+    /// The condition `Stalled`, if only the user can make the cluster ready.
     fn stalled(&self) -> Option<ConditionUpdate> {
         let stalled = |reason, message: &str| ConditionUpdate::new(STALLED, true, reason, message);
         let plan = self.plan;
         let cluster = &self.plan.cluster;
-        // A member of a dledger group may come back.
-        let refused = self.refusals().find(|refusal| {
+
+        // A quorum that is at risk does not stall the cluster, because the missing member may come
+        // back.
+        let blocking_refusal = self.refusals().find(|refusal| {
             refusal.reason != RefusalReason::QuorumAtRisk
                 && !is_in_grace_period(refusal.reason.as_str(), self.previous, self.now)
         });
-        if let Some(refused) = refused {
-            return Some(stalled(refused.reason.as_str(), &refused.message));
+        if let Some(blocking_refusal) = blocking_refusal {
+            return Some(stalled(
+                blocking_refusal.reason.as_str(),
+                &blocking_refusal.message,
+            ));
         }
+
         if cluster.paused {
             let has_work = self.applied_spec_hash() != Some(&cluster.spec_hash)
                 || !plan.outdated.is_empty()
                 || !self.is_in_time()
-                || self.unwell.is_empty() && self.is_closed();
-            let message = "the cluster is not as its spec says, and the operator changes nothing until spec.paused is false";
+                || (self.unhealthy_pods.is_empty() && self.is_closed());
+            let message = "the cluster does not match its spec, and the operator changes nothing until spec.paused is false";
             return has_work.then(|| stalled(PAUSED, message));
         }
+
         if let Some((scale_in::BLOCKED, message)) = self.scale_in_problem {
             return Some(stalled(scale_in::BLOCKED, message));
         }
-        let is_done = self.unwell.is_empty() && plan.is_converged() && plan.configure.is_empty();
+
+        let is_done =
+            self.unhealthy_pods.is_empty() && plan.is_converged() && plan.configure.is_empty();
         let message = "no master takes messages: all are fenced (spec.broker.fenced) or read-only (brokerPermission)";
         let broker = &cluster.broker;
-        let is_asked = !broker.fenced.is_empty() || !allows_writes(broker.config.get(PERMISSION));
-        (is_done && is_asked && self.is_closed()).then(|| stalled(NO_WRITABLE_BROKER, message))
+        let is_closed_by_spec =
+            !broker.fenced.is_empty() || !allows_writes(broker.config.get(PERMISSION));
+        (is_done && is_closed_by_spec && self.is_closed())
+            .then(|| stalled(NO_WRITABLE_BROKER, message))
     }
 
     /// Whether no group takes messages, other than because of hibernation or a migration.
@@ -131,6 +145,7 @@ impl ReadinessInput<'_> {
             && !self.groups.iter().any(|g| g.takes_messages(self.observed))
     }
 
+    /// Whether any group is still a slave of a master in the cluster that it migrates from.
     fn follows_source(&self) -> bool {
         let broker = &self.plan.cluster.broker;
         broker
@@ -139,15 +154,16 @@ impl ReadinessInput<'_> {
             .any(|group| broker.follows_source(*group))
     }
 
+    /// Whether no wait has lasted too long yet.
     fn is_in_time(&self) -> bool {
         self.waiting
             .iter()
             .all(|wait| elapsed_seconds(wait, self.now) < LONG_WAIT_SECONDS)
     }
 
-    /// Groups that are still copying from their old masters, or taking over.
+    /// A false `Ready`, if groups are still copying from their old masters or taking over.
     fn migrating(&self) -> Option<ConditionUpdate> {
-        let moving: Vec<String> = self
+        let sentences: Vec<String> = self
             .plan
             .migration
             .rows
@@ -155,13 +171,18 @@ impl ReadinessInput<'_> {
             .filter(|row| matches!(row.step, MigrationStep::Copying | MigrationStep::TakingOver))
             .map(|row| format!("{}: {}", row.name, row.message))
             .collect();
-        (!moving.is_empty()).then(|| not_ready("Migrating", list(&moving)))
+        (!sentences.is_empty()).then(|| not_ready("Migrating", list(&sentences)))
     }
 
+    /// A false `Ready`, if pods are unhealthy.
     fn unhealthy(&self) -> Option<ConditionUpdate> {
-        let problems = Vec::from_iter(self.unwell.iter().map(|(_, why)| why.clone()));
-        let mut components = self.unwell.iter().map(|(pod, _)| pod.component);
-        let problems = (!problems.is_empty()).then(|| list(&problems))?;
+        if self.unhealthy_pods.is_empty() {
+            return None;
+        }
+
+        let sentences = Vec::from_iter(self.unhealthy_pods.iter().map(|(_, why)| why.clone()));
+        let problems = list(&sentences);
+        let mut components = self.unhealthy_pods.iter().map(|(pod, _)| pod.component);
         Some(if self.is_planned() {
             not_ready(ROLLING, format!("a rolling restart goes on; {problems}"))
         } else if components.any(|component| component == ClusterComponent::NameServer) {
@@ -171,23 +192,28 @@ impl ReadinessInput<'_> {
         })
     }
 
-    /// Whether the unhealthy pods are what a planned restart causes: no more pods are away than
-    /// restart together. Others may be not ready for a moment, because they have no master or no
-    /// name server.
+    /// Whether a planned restart explains the unhealthy pods: no more pods are down than restart
+    /// together. Other pods may be unready for a moment, because they have no master or no name
+    /// server.
     fn is_planned(&self) -> bool {
-        let pods = || self.unwell.iter().map(|(w, _)| self.observed.pod(&w.pod));
+        let pods = || {
+            self.unhealthy_pods
+                .iter()
+                .map(|(desired, _)| self.observed.pod(&desired.pod))
+        };
         let is_away = |pod: &Option<&ObservedPod>| {
             pod.is_none_or(|pod| pod.terminating || pod.server.is_none())
         };
-        let at_once = parallel_restart::max_unavailable_groups(&self.plan.cluster);
-        self.rolls
+        let max_unavailable = parallel_restart::max_unavailable_groups(&self.plan.cluster);
+
+        self.in_rolling_restart
             && find(self.previous, READY).is_some_and(|ready| !is_outage(ready))
-            && pods().filter(is_away).count() <= at_once
+            && pods().filter(is_away).count() <= max_unavailable
             && pods().flatten().all(|pod| pod.trouble.is_none())
             && self.is_in_time()
     }
 
-    /// What is left to do while all servers are healthy.
+    /// A false `Ready`, if work remains although all servers are healthy.
     fn unfinished(&self) -> Option<ConditionUpdate> {
         let progressing = self.progressing;
         if progressing.status {
@@ -199,8 +225,11 @@ impl ReadinessInput<'_> {
         } else if !self.plan.configure.is_empty()
             && self.applied_spec_hash() != Some(&self.plan.cluster.spec_hash)
         {
-            // The brokers were asked before they got these keys, which may close them.
-            Some(not_ready("Configuring", "running brokers get new keys"))
+            // The brokers were observed before they got these keys, which may close them for sends.
+            Some(not_ready(
+                "Configuring",
+                "new configuration is being applied to running brokers",
+            ))
         } else if self.is_closed() {
             Some(not_ready(
                 NO_WRITABLE_BROKER,
@@ -212,6 +241,7 @@ impl ReadinessInput<'_> {
         }
     }
 
+    /// A true `Ready`.
     fn ready(&self) -> ConditionUpdate {
         let cluster = &self.plan.cluster;
         let (reason, message) = if cluster.hibernated {

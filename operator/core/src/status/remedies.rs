@@ -2,7 +2,7 @@
 //! no codes for these reasons, so they are recognized by their texts. An unknown text just has no
 //! remedy.
 
-/// Parts of messages of Kubernetes, each with the remedy. The first one that fits counts.
+/// Fragments of Kubernetes messages, each with its remedy. The first match is used.
 const REMEDIES: &[(&str, &str)] = &[
     // Admission.
     (
@@ -40,7 +40,7 @@ const REMEDIES: &[(&str, &str)] = &[
     // Volumes. These come before placement, whose messages can contain them.
     (
         "storageclass.storage.k8s.io",
-        "create the StorageClass; the one of existing volumes cannot be changed",
+        "create the StorageClass; the class of existing volumes cannot be changed",
     ),
     (
         "unbound immediate PersistentVolumeClaims",
@@ -48,7 +48,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
     (
         "volume node affinity conflict",
-        "the volume is on a node or in a zone that takes no pod now: bring that node back, or make room on it",
+        "the volume is on a node or in a zone where no pod can be scheduled now: bring that node back, or make room on it",
     ),
     (
         "Multi-Attach error",
@@ -82,19 +82,21 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
     (
         "NodeNotReady",
-        "start the node again; if it is gone for good, `kubectl delete node` lets its pods go elsewhere, as far as their volumes can",
+        "start the node again; if it is gone for good, `kubectl delete node` lets its pods move to other nodes, if their volumes can follow",
     ),
 ];
 
-/// Fields that a pool can replace.
-const OF_POOLS: [&str; 3] = ["spec.broker.resources", "tolerations", "nodeSelector"];
+/// The fields of `spec.broker` that a pool can override.
+const POOL_FIELDS: [&str; 3] = ["spec.broker.resources", "tolerations", "nodeSelector"];
 
-/// Adds the remedy to a sentence with a reason of Kubernetes, if there is a known one.
+/// Appends the remedy to a sentence that quotes a Kubernetes message, if a remedy is known.
 pub(super) fn with_remedy(sentence: String) -> String {
-    let known = REMEDIES.iter().find(|(text, _)| sentence.contains(text));
-    match known {
-        Some((_, remedy)) if OF_POOLS.iter().any(|field| remedy.contains(field)) => {
-            format!("{sentence}. Remedy: {remedy}; a pool may have its own in spec.broker.pools")
+    let entry = REMEDIES.iter().find(|(text, _)| sentence.contains(text));
+    match entry {
+        Some((_, remedy)) if POOL_FIELDS.iter().any(|field| remedy.contains(field)) => {
+            format!(
+                "{sentence}. Remedy: {remedy}; a pool may override these fields in spec.broker.pools"
+            )
         }
         Some((_, remedy)) => format!("{sentence}. Remedy: {remedy}"),
         None => sentence,

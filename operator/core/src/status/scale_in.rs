@@ -11,13 +11,15 @@ use crate::plan::scaling::{ScaleInBlockingBacklog, ScaleInProgress};
 pub(super) const SCALING_IN: &str = "ScalingIn";
 /// Reason of `Degraded`: a group is not removed until the user does something.
 pub(super) const BLOCKED: &str = "ScaleInBlocked";
-/// Consumers that restart are back by then.
+/// How long offline consumers may hold up a removal before it is reported as blocked. Consumers
+/// that merely restart are back by then.
 const BLOCKED_AFTER_SECONDS: i64 = 30;
 
-/// What the user can do if nobody reads the rest of a group.
-pub const REMEDY: &str = "start the consumers, or name what does not count in spec.broker.scaleIn";
+/// What the user can do if nobody reads the remaining messages of a group.
+pub const REMEDY: &str =
+    "start the consumers, or list the consumer groups and topics to ignore in spec.broker.scaleIn";
 
-/// The row in the status. It keeps its time until there is progress.
+/// The value of `status.scaleIn`. Its time `progressed` stays the same until there is progress.
 pub(super) fn scale_in_status(
     plan: &ReconcilePlan,
     previous: Option<&RocketClusterStatus>,
@@ -25,17 +27,20 @@ pub(super) fn scale_in_status(
 ) -> Option<ScaleInStatus> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
     let messages = scale_in.left.as_ref().map(|left| round_up(left.messages()));
+
     let before = previous.and_then(|status| status.scale_in.as_ref());
-    let stands_still = before.filter(|before| {
-        let is_less = matches!((messages, before.messages), (Some(now), Some(then)) if now < then);
-        before.group == scale_in.group && before.step == scale_in.step && !is_less
+    let unchanged = before.filter(|before| {
+        let has_fewer_messages =
+            matches!((messages, before.messages), (Some(current), Some(earlier)) if current < earlier);
+        before.group == scale_in.group && before.step == scale_in.step && !has_fewer_messages
     });
+
     Some(ScaleInStatus {
         group: scale_in.group.clone(),
         step: scale_in.step,
         messages,
         message: message(scale_in),
-        progressed: stands_still.map_or_else(|| now.clone(), |before| before.progressed.clone()),
+        progressed: unchanged.map_or_else(|| now.clone(), |before| before.progressed.clone()),
     })
 }
 
@@ -46,7 +51,7 @@ pub(super) fn round_up(messages: i64) -> i64 {
     messages.saturating_add(step - 1) / step * step
 }
 
-/// Reason and message if the removal takes too long, or if it waits for the user.
+/// The reason and message for `Degraded`, if the removal takes too long or waits for the user.
 pub(super) fn degraded_reason(
     plan: &ReconcilePlan,
     row: Option<&ScaleInStatus>,
@@ -54,21 +59,27 @@ pub(super) fn degraded_reason(
 ) -> Option<(&'static str, String)> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
     let row = row?;
-    if let Some(remedy) = scale_in.remedy.as_ref().filter(|_| scale_in.is_refused) {
+    if scale_in.is_refused
+        && let Some(remedy) = &scale_in.remedy
+    {
         return Some((BLOCKED, format!("{}. Remedy: {remedy}", row.message)));
     }
-    let lasts = now.0.as_second() - row.progressed.0.as_second();
+
+    let idle_seconds = now.0.as_second() - row.progressed.0.as_second();
     let is_stuck = scale_in
         .left
         .as_ref()
         .is_some_and(ScaleInBlockingBacklog::is_stuck);
-    if is_stuck && lasts >= BLOCKED_AFTER_SECONDS {
+    if is_stuck && idle_seconds >= BLOCKED_AFTER_SECONDS {
         return Some((BLOCKED, format!("{}: {REMEDY}", row.message)));
     }
+
     let minutes = LONG_WAIT_SECONDS / 60;
-    (lasts >= LONG_WAIT_SECONDS).then(|| {
-        let remedy = scale_in.remedy.as_ref();
-        let remedy = remedy.map(|remedy| format!(". Remedy: {remedy}"));
+    (idle_seconds >= LONG_WAIT_SECONDS).then(|| {
+        let remedy = scale_in
+            .remedy
+            .as_ref()
+            .map(|remedy| format!(". Remedy: {remedy}"));
         let message = format!(
             "no progress for more than {minutes} minutes: {}{}",
             row.message,
@@ -78,52 +89,61 @@ pub(super) fn degraded_reason(
     })
 }
 
-/// What the removal is waiting for. It has no numbers that change all the time.
+/// Says what the removal is waiting for. The message has no numbers that change all the time.
 pub fn message(scale_in: &ScaleInProgress) -> String {
     let group = &scale_in.group;
-    if let Some(why) = scale_in.waiting.as_ref().filter(|_| scale_in.is_refused) {
+    if scale_in.is_refused
+        && let Some(why) = &scale_in.waiting
+    {
         return format!("{group} is not removed: {why}");
     }
+
     let reasons = match (&scale_in.waiting, &scale_in.left) {
         (Some(waiting), _) => vec![waiting.clone()],
-        (None, Some(left)) => reasons(left),
+        (None, Some(left)) => backlog_reasons(left),
         (None, None) => Vec::new(),
     };
-    let reasons = if reasons.is_empty() {
+    let suffix = if reasons.is_empty() {
         String::new()
     } else {
         format!("; waiting: {}", list(&reasons))
     };
+
     match scale_in.step {
         ScaleInStep::MovingTopics => {
             format!(
-                "{group} will be removed, and its topics are created on the other groups{reasons}"
+                "{group} will be removed, and its topics are created on the other groups{suffix}"
             )
         }
         ScaleInStep::Draining => {
             format!(
-                "{group} takes no new messages and will be removed when the rest is read{reasons}"
+                "{group} takes no new messages and will be removed when its remaining messages are consumed{suffix}"
             )
         }
         ScaleInStep::Removing => format!("{group} is being removed"),
     }
 }
 
-fn reasons(left: &ScaleInBlockingBacklog) -> Vec<String> {
+/// One sentence for each part of the backlog that holds up the removal.
+fn backlog_reasons(backlog: &ScaleInBlockingBacklog) -> Vec<String> {
+    let unread = &backlog.0;
     let mut reasons = Vec::new();
-    for group in left.0.groups.iter().filter(|group| !group.online) {
+
+    // These need the user, so they come first.
+    for group in unread.groups.iter().filter(|group| !group.online) {
         reasons.push(format!(
             "consumer group {} is offline and has messages to read",
             group.group
         ));
     }
-    for topic in left.0.topics.keys() {
+    for topic in unread.topics.keys() {
         reasons.push(format!(
             "no consumer group reads the messages of topic {topic}"
         ));
     }
-    let online: Vec<String> = left
-        .0
+
+    // These resolve themselves.
+    let online: Vec<String> = unread
         .groups
         .iter()
         .filter(|group| group.online)
@@ -132,14 +152,15 @@ fn reasons(left: &ScaleInBlockingBacklog) -> Vec<String> {
     if !online.is_empty() {
         reasons.push(format!("consumers are reading ({})", list(&online)));
     }
-    if left.0.delayed > 0 {
+    if unread.delayed > 0 {
         reasons.push("delayed messages are not due yet".to_owned());
     }
-    if left.0.half > 0 {
+    if unread.half > 0 {
         reasons.push("transactions are open".to_owned());
     }
-    if !left.is_quiet() {
-        reasons.push("no message may arrive for a minute".to_owned());
+    if !backlog.is_quiet() {
+        reasons.push("a minute must pass without new messages".to_owned());
     }
+
     reasons
 }

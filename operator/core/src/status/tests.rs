@@ -215,7 +215,7 @@ fn a_group_that_elects_tells_its_leader_its_term_and_who_is_in_sync() {
     );
 }
 
-/// The same as [`at`], in minutes.
+/// Like [`at`], but in minutes.
 fn minute(minute: i64) -> Time {
     serde_json::from_value(json!(format!("2026-01-01T00:{minute:02}:00Z"))).unwrap()
 }
@@ -288,7 +288,7 @@ fn every_wait_has_a_reason_and_an_end() {
         assert_eq!(condition(&first, DEGRADED).status, "False", "{what}");
         assert_eq!(first.waiting[0].since, minute(0), "{what}");
 
-        // Repeated reconciles keep the start of a wait.
+        // Repeated reconciles keep the start time of a wait.
         let soon = look(Some(&first), minute(4));
         assert_eq!(soon, first, "{what}");
         let late = look(Some(&soon), minute(6));
@@ -304,7 +304,7 @@ fn every_wait_has_a_reason_and_an_end() {
             degraded.message
         );
 
-        // A pod may just need long, for example for a restore.
+        // A pod may simply take long to start, for example during a restore.
         assert_eq!(condition(&late, RECONCILING).status, "True", "{what}");
         // The message stays the same; otherwise each reconcile would write the status.
         assert_eq!(look(Some(&late), minute(9)), late, "{what}");
@@ -373,7 +373,7 @@ fn a_roll_of_many_pods_is_no_long_wait() {
     let mut observed = healthy(&cluster);
     let mut before = None;
     for step in 0..10 {
-        // Every few minutes another pod is missing.
+        // A different pod is missing every few minutes.
         let away = step % observed.pods.len();
         for (at, pod) in observed.pods.iter_mut().enumerate() {
             pod.terminating = at == away;
@@ -569,7 +569,7 @@ fn missing_backups_are_reported_and_the_cluster_stays_ready() {
 fn a_broker_is_shown_with_the_id_and_role_that_it_runs_with() {
     let cluster = fixtures::cluster(json!({"mode": "2m-2s-async", "broker": {"groups": 1}}));
     let mut observed = healthy(&cluster);
-    // Both have started as slaves of an old master, and have not restarted since.
+    // Both brokers started as slaves of an old master, and have not restarted since.
     for (pod, id) in [("demo-broker-0-0", 100), ("demo-broker-0-1", 101)] {
         let pod = observed.pods.iter_mut().find(|own| own.name == pod);
         let server = pod.unwrap().server.as_mut().unwrap();

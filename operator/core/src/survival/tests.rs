@@ -148,7 +148,7 @@ fn a_topic_stops_with_its_last_writable_queue() {
 fn the_production_example_survives_each_of_three_nodes() {
     let text = include_str!("../../../../examples/production.yaml");
     let cluster = cluster(serde_saphyr::from_str::<Value>(text).unwrap()["spec"].take());
-    // So the scheduler has only these choices.
+    // Anti-affinity is required, so the scheduler can choose only the placements below.
     for pod in [&cluster.broker.pod, &cluster.name_server.pod] {
         assert_eq!(pod.anti_affinity, crate::api::AntiAffinity::Required);
     }

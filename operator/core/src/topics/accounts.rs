@@ -1,8 +1,9 @@
 //! The accounts of a `RocketUser` in the brokers.
 //!
-//! An account has one password, as in Apache RocketMQ. So each renewal of the password makes
-//! another account with the same permissions: `billing`, then `billing@2`. The previous one stays
-//! for the overlap. No name is used twice, and no `RocketUser` can have a name with `@`.
+//! An account has one password, as in Apache RocketMQ. So each renewal of the password creates
+//! another account with the same permissions: `billing`, then `billing@2`. The previous account
+//! stays valid during the overlap. No name is used twice, and no `RocketUser` can have a name with
+//! `@`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -10,7 +11,7 @@ use super::DesiredMetadata;
 use super::patch::MetadataPatch;
 use crate::api::{DurationSpec, MAX_RENEWAL_GENERATION, RenewalSpec, UserCredentialsStatus};
 
-/// How long the previous password stays valid unless the spec says so.
+/// How long the previous password stays valid, unless the spec sets an overlap.
 const DEFAULT_OVERLAP: DurationSpec = DurationSpec::from_days(7);
 
 /// What a `RocketUser` asks of its Secret.
@@ -54,48 +55,61 @@ pub fn predecessors(account: &str) -> impl Iterator<Item = String> {
     (1..generation).map(move |earlier| name(user, earlier))
 }
 
-/// The same for all later generations.
+/// The names of the same user's accounts of all later generations.
 pub(super) fn successors(account: &str) -> impl Iterator<Item = String> {
     let (user, generation) = split(account);
     (generation + 1..=MAX_RENEWAL_GENERATION).map(move |later| name(user, later))
 }
 
 impl DesiredMetadata {
-    /// The accounts that all brokers had last for this very object. Only it may get their
-    /// passwords. A tenant may be able to write its status, so it can name no other user's.
+    /// The accounts that were last applied on all brokers for this very object. No other object may
+    /// get their passwords.
+    ///
+    /// A tenant may be able to write the object's status, so a status that names another user's
+    /// accounts is ignored.
     pub fn credentials(&self) -> Option<&UserCredentialsStatus> {
         let credentials = self.status.as_ref()?.credentials.as_ref()?;
         let mut accounts =
             std::iter::once(&credentials.username).chain(&credentials.previous_username);
-        let are_own = accounts.all(|account| split(account).0 == split(&self.name).0);
-        (Some(&credentials.uid) == self.uid.as_ref() && are_own && !self.has_new_claim)
-            .then_some(credentials)
+        let are_own_accounts = accounts.all(|account| split(account).0 == split(&self.name).0);
+        let is_same_object = Some(&credentials.uid) == self.uid.as_ref();
+
+        (is_same_object && are_own_accounts && !self.has_new_claim).then_some(credentials)
     }
 
     /// [`Self::credentials`] without the accounts that are revoked. The status records a revocation
     /// before it has reached all brokers, so a longer overlap in a later spec cannot undo it.
     pub(super) fn unrevoked_credentials(&self) -> Option<UserCredentialsStatus> {
-        let mut known = self.credentials()?.clone();
+        let mut credentials = self.credentials()?.clone();
         if self.options.has_overlap() {
-            return Some(known);
+            return Some(credentials);
         }
-        known.previous_username = None;
-        (known.username == self.name).then_some(known)
+        credentials.previous_username = None;
+        (credentials.username == self.name).then_some(credentials)
     }
 
-    /// The account that stays valid beside `current`. Its overlap begins when the status has
-    /// `current`.
+    /// The account that stays valid in addition to `current`. Its overlap begins when the status
+    /// records `current`.
     pub fn previous_account(&self, current: &str, now: &Time) -> Option<String> {
-        let known = self.credentials().filter(|_| self.options.has_overlap())?;
-        if known.username != current {
-            return Some(known.username.clone());
+        if !self.options.has_overlap() {
+            return None;
         }
-        let ends = known.since.0.as_second() + self.options.overlap_seconds();
-        let previous = known.previous_username.clone();
-        previous.filter(|_| now.0.as_second() < ends)
+
+        let credentials = self.credentials()?;
+        if credentials.username != current {
+            return Some(credentials.username.clone());
+        }
+
+        let overlap_end = credentials.since.0.as_second() + self.options.overlap_seconds();
+        if now.0.as_second() < overlap_end {
+            credentials.previous_username.clone()
+        } else {
+            None
+        }
     }
 
-    /// The same permissions for another account. It keeps its password, and is never created.
+    /// A declaration that gives another account of this user the same permissions. That account
+    /// keeps its password, and is never created.
     pub fn for_account(&self, account: &str) -> Self {
         let mut other = Self {
             name: account.to_owned(),
@@ -110,23 +124,25 @@ impl DesiredMetadata {
 
     /// `status.credentials` when all brokers have the account `self.name`.
     pub fn applied_credentials(&self, previous: Option<&str>, now: &Time) -> UserCredentialsStatus {
-        let same = self
+        let unchanged = self
             .credentials()
-            .filter(|known| known.username == self.name);
+            .filter(|credentials| credentials.username == self.name);
         UserCredentialsStatus {
             uid: self.uid.clone().unwrap_or_default(),
             username: self.name.clone(),
-            since: same.map_or(now, |known| &known.since).clone(),
+            since: unchanged
+                .map_or(now, |credentials| &credentials.since)
+                .clone(),
             previous_username: previous.map(str::to_owned),
         }
     }
 
-    /// Whether it is a user that has never had an account, and cannot get one now.
+    /// Whether this is a user that has never had an account, and cannot get one now.
     pub(super) fn lacks_account(&self) -> bool {
         self.lacks_password() && self.problem.is_some() && self.credentials().is_none()
     }
 
-    /// Whether it is a user whose password is not known.
+    /// Whether this is a user whose password is not known.
     pub(super) fn lacks_password(&self) -> bool {
         matches!(&self.patch, MetadataPatch::User(user) if user.password.is_none())
     }

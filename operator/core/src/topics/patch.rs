@@ -54,7 +54,7 @@ pub struct UserAccount {
     pub info: UserInfo,
     /// Ordered by resource.
     pub permissions: Vec<PolicyEntryInfo>,
-    /// It also has permissions of the policy type `Default`, which no object can declare.
+    /// The user also has permissions of the policy type `Default`, which no object can declare.
     pub has_default_policy: bool,
 }
 
@@ -67,7 +67,9 @@ pub(super) enum MetadataPatch {
 }
 
 impl MetadataPatch {
-    /// What a broker should have. `in_use`: the queues of a topic up to the last with messages.
+    /// The entry that a broker should have, given its current entry `before`.
+    ///
+    /// For a topic, `in_use` is the number of queues up to the last one that has messages.
     pub(super) fn apply(
         &self,
         name: &str,
@@ -129,14 +131,20 @@ impl TopicPatch {
         let new = || TopicConfig::new(name, NEW_TOPIC_QUEUES, TopicConfig::default().perm);
         let mut topic = before.cloned().unwrap_or_else(new);
         topic.perm = self.perm.unwrap_or(topic.perm);
+
         if let Some(queues) = self.queues {
-            // Consumers could not read the messages in queues that are taken away.
+            // Keep the read queues that may still have messages, so that consumers can read them.
             let readable = before.map_or(0, |before| before.read_queue_nums);
             topic.read_queue_nums = in_use.unwrap_or(readable).min(readable).max(queues);
             topic.write_queue_nums = queues;
         }
+
         // Brokers cannot change the cleanup policy of an existing topic.
-        let cleanup_policy = self.cleanup_policy.filter(|_| before.is_none());
+        let cleanup_policy = if before.is_none() {
+            self.cleanup_policy
+        } else {
+            None
+        };
         for (key, value) in [
             (MESSAGE_TYPE, self.message_type),
             (ORDER_PLACEMENT, self.order_placement),
@@ -153,6 +161,7 @@ impl TopicPatch {
         if let Some(quota) = self.quota {
             quota.write_attributes(&mut topic.attributes);
         }
+
         topic
     }
 }
@@ -179,6 +188,7 @@ impl ConsumerGroupPatch {
         if let Some(quota) = self.quota {
             quota.write_attributes(&mut group.attributes);
         }
+
         SubscriptionGroupConfig {
             consume_enable: self.enabled.unwrap_or(group.consume_enable),
             consume_broadcast_enable: self.broadcasting.unwrap_or(group.consume_broadcast_enable),
@@ -190,7 +200,7 @@ impl ConsumerGroupPatch {
     }
 }
 
-/// The attributes of a group that `spec.lite` decides. Those with `None` are removed.
+/// The group attributes that `spec.lite` sets. An attribute whose value is `None` is removed.
 fn lite_attributes(spec: &LiteConsumerSpec) -> [(&'static str, Option<String>); 6] {
     let flag = |is_set: bool| is_set.then(|| true.to_string());
     let model = spec.model.map(|model| match model {
@@ -198,6 +208,7 @@ fn lite_attributes(spec: &LiteConsumerSpec) -> [(&'static str, Option<String>); 
         LiteSubscriptionModel::Exclusive => lite::EXCLUSIVE,
     });
     let quota = spec.max_subscriptions_per_client;
+
     [
         (lite::BIND_TOPIC, Some(spec.topic.clone())),
         (lite::SUB_MODEL, model.map(str::to_owned)),
@@ -225,11 +236,12 @@ impl UserPatch {
         user.info = UserInfo {
             username: name.to_owned(),
             password: self.password.clone().or(user.info.password),
-            // Brokers do not show an empty one.
+            // Brokers do not report an empty quota.
             quota: self.quota.or(user.info.quota).filter(|q| !q.is_empty()),
             user_type: Some(if self.super_user { "Super" } else { "Normal" }.to_owned()),
             user_status: Some("enable".to_owned()),
         };
+
         if let Some(permissions) = &self.permissions {
             user.permissions.clone_from(permissions);
             user.has_default_policy = false;

@@ -1,11 +1,11 @@
 //! What the objects of other namespaces may do with a cluster (`spec.tenants`).
 //!
-//! A tenant has the names that begin with its prefix. An object with another name does not count.
-//! Of one that asks for too much, only what is allowed is applied.
+//! A tenant owns the names that begin with its prefix. An object with any other name is rejected.
+//! If an object asks for too much, only the allowed part is applied.
 //!
 //! Each name that a tenant uses is recorded as a claim. Claims count against the quota for as long
-//! as the brokers have the name, tell where the object of a name has to be looked for, and tell a
-//! tenant's users from others.
+//! as the brokers have the name. They also say in which namespace to look for the object of a name,
+//! and distinguish a tenant's users from other users.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use protocol::body::PolicyEntryInfo;
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::quota::Quota;
 
-use super::patch::{MetadataPatch, NEW_TOPIC_QUEUES};
+use super::patch::{ConsumerGroupPatch, MetadataPatch, NEW_TOPIC_QUEUES, UserPatch};
 use super::placement::may_exist;
 use super::{
     BrokerGroupMetadata, DesiredMetadata, MetadataProblem, MetadataReconcileBlocker,
@@ -25,24 +25,25 @@ use crate::status::INVALID_SPEC;
 use crate::text::list;
 use crate::validate::tenants::conflicts;
 
-/// The most `retryQueues` of a tenant's consumer group. They count against no quota.
+/// The maximum `retryQueues` of a tenant's consumer group. Retry queues count against no quota.
 const MAX_RETRY_QUEUES: i32 = 8;
-/// With other actions, a user could create and change topics past the quota.
+/// The actions that a tenant may grant. With others, a user could create and change topics beyond
+/// the quota.
 const ALLOWED_ACTIONS: [&str; 3] = ["Pub", "Sub", "Get"];
 
 /// A name that a tenant uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TenantClaim {
     pub namespace: String,
-    /// Of a topic; otherwise 0.
+    /// The number of queues of a topic; 0 for consumer groups and users.
     pub queues: i32,
 }
 
-/// The claims of one kind, by name. That of a user covers all its accounts.
+/// The claims of one kind, by name. The claim of a user covers all its accounts.
 pub type TenantClaims = BTreeMap<String, TenantClaim>;
 
-/// What the object of a namespace without a grant is told. It is the same if the cluster does not
-/// exist.
+/// The blocker for an object whose namespace has no grant. It does not reveal whether the cluster
+/// exists.
 pub fn no_grant(namespace: &str, cluster: &str) -> MetadataReconcileBlocker {
     MetadataReconcileBlocker {
         reason: "ClusterNotFound",
@@ -52,13 +53,13 @@ pub fn no_grant(namespace: &str, cluster: &str) -> MetadataReconcileBlocker {
     }
 }
 
-/// Why nothing is changed while entries of `spec.tenants` conflict. Otherwise a mistake in one would
-/// count as its removal, and revoke the users of its tenant.
+/// Blocks all changes while entries of `spec.tenants` conflict. Otherwise a mistake in an entry
+/// would be treated as its removal, and revoke the users of its tenant.
 pub fn blocker(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     (!conflicts(cluster).is_empty()).then(|| MetadataReconcileBlocker {
         reason: INVALID_SPEC,
         message: format!(
-            "the RocketCluster {} has an invalid entry in spec.tenants: its status names it",
+            "the RocketCluster {} has an invalid entry in spec.tenants: see its status for details",
             cluster.name_any()
         ),
     })
@@ -71,7 +72,7 @@ pub fn has_grant(cluster: &RocketCluster, object: &DesiredMetadata) -> bool {
             .spec
             .tenants
             .iter()
-            .any(|own| own.namespace == object.namespace)
+            .any(|tenant| tenant.namespace == object.namespace)
 }
 
 /// The valid tenants of a cluster, by namespace.
@@ -80,19 +81,25 @@ pub struct Tenants<'a>(BTreeMap<&'a str, &'a TenantSpec>);
 impl<'a> Tenants<'a> {
     pub fn of(cluster: &'a RocketCluster) -> Self {
         let conflicts = conflicts(cluster);
-        let all = cluster.spec.tenants.iter().enumerate();
-        let valid = all.filter(|(index, _)| !conflicts.contains_key(index));
-        Self(valid.map(|(_, t)| (t.namespace.as_str(), t)).collect())
+        let entries = cluster.spec.tenants.iter().enumerate();
+        let valid_entries = entries.filter(|(index, _)| !conflicts.contains_key(index));
+        Self(
+            valid_entries
+                .map(|(_, t)| (t.namespace.as_str(), t))
+                .collect(),
+        )
     }
 
-    /// The tenant of this namespace, if the name is its own.
+    /// The tenant of this namespace, if `name` begins with its prefix.
     fn with_name(&self, namespace: &str, name: &str) -> Option<&'a TenantSpec> {
         let tenant = self.0.get(namespace).copied();
         tenant.filter(|tenant| name.starts_with(&tenant.prefix))
     }
 
-    /// Ends the claims that no grant covers any more. Such users stay in `notes`, so they are
-    /// deleted. Topics and consumer groups are kept, whatever their objects have said.
+    /// Removes the claims that no grant covers any more.
+    ///
+    /// The users among them stay in `notes`, so they are deleted. Topics and consumer groups are
+    /// kept in the brokers, whatever `whenDeleted` their objects had.
     pub fn withdraw(
         &self,
         kind: MetadataResourceKind,
@@ -100,22 +107,25 @@ impl<'a> Tenants<'a> {
         notes: &mut BTreeSet<String>,
     ) {
         claims.retain(|name, claim| {
-            let stays = self.with_name(&claim.namespace, name).is_some();
-            if !stays && kind != MetadataResourceKind::User {
+            let is_granted = self.with_name(&claim.namespace, name).is_some();
+            if !is_granted && kind != MetadataResourceKind::User {
                 notes.remove(name);
             }
-            stays
+            is_granted
         });
     }
 
-    /// Reduces the objects of tenants to what is allowed, and claims their names. Those that do not
-    /// count at all are removed and returned, each with its problem. `claims` are all of the kind.
+    /// Reduces the objects of tenants to what is allowed, and claims their names.
+    ///
+    /// Objects that are rejected entirely are removed from `objects` and returned, each with its
+    /// problem. `claims` must be all claims of this kind.
     pub fn admit(
         &self,
         kind: MetadataResourceKind,
         objects: &mut Vec<DesiredMetadata>,
         claims: &mut TenantClaims,
     ) -> Vec<DesiredMetadata> {
+        // Reject the names that do not belong to the object's namespace.
         let is_foreign = |object: &mut DesiredMetadata| {
             object.is_tenant && self.with_name(&object.namespace, &object.name).is_none()
         };
@@ -130,6 +140,8 @@ impl<'a> Tenants<'a> {
             };
             object.problem = Some(MetadataProblem::NotAllowed(message));
         }
+
+        // Claim the remaining names, as far as the quotas allow.
         let claimed_before: BTreeSet<String> = objects
             .iter()
             .map(|object| &object.name)
@@ -137,6 +149,8 @@ impl<'a> Tenants<'a> {
             .cloned()
             .collect();
         let exceeded = self.claim(kind, objects, claims);
+
+        // Reduce each object to what its tenant may have.
         for object in objects.iter_mut().filter(|object| object.is_tenant) {
             object.has_new_claim = !claimed_before.contains(&object.name);
             if let Some(tenant) = self.0.get(&*object.namespace) {
@@ -149,6 +163,8 @@ impl<'a> Tenants<'a> {
                 }
             }
         }
+
+        // An object that exceeds the quota stays only if it has an earlier claim.
         refused.extend(objects.extract_if(.., |object| {
             exceeded.contains_key(&object.name) && !claims.contains_key(&object.name)
         }));
@@ -156,60 +172,86 @@ impl<'a> Tenants<'a> {
     }
 
     /// Claims names and queues, for the oldest objects first. Returns the names for which the quota
-    /// has no room, each with a sentence.
+    /// has no room, each with a status message.
     fn claim(
         &self,
         kind: MetadataResourceKind,
         objects: &[DesiredMetadata],
         claims: &mut TenantClaims,
     ) -> BTreeMap<String, String> {
+        // The cluster's own namespace needs no claims, and takes a name away from a tenant.
         let mut owners = Vec::from_iter(owners(objects).into_values());
         for owner in owners.extract_if(.., |owner| !owner.is_tenant) {
             claims.remove(&owner.name);
         }
         owners.retain(|owner| !owner.is_placeholder);
         owners.sort_by_key(|owner| owner.rank());
-        // Names and queues, by namespace.
-        let mut usage: BTreeMap<String, (i32, i32)> = BTreeMap::new();
+
+        let mut usage_by_namespace: BTreeMap<String, QuotaUsage> = BTreeMap::new();
         for claim in claims.values() {
-            let (names, queues) = usage.entry(claim.namespace.clone()).or_default();
-            (*names, *queues) = (*names + 1, queues.saturating_add(claim.queues));
+            let usage = usage_by_namespace
+                .entry(claim.namespace.clone())
+                .or_default();
+            usage.names += 1;
+            usage.queues = usage.queues.saturating_add(claim.queues);
         }
+
         let mut exceeded = BTreeMap::new();
         for owner in owners {
             let quota = &self.0[&*owner.namespace].quota;
-            let had = claims.get(&owner.name).map(|claim| claim.queues);
-            let (most, queues) = match kind {
+            let claimed_queues = claims.get(&owner.name).map(|claim| claim.queues);
+            let (max_names, queues) = match kind {
                 // Only `count_queues` lowers a claim.
                 MetadataResourceKind::Topic => (
                     quota.topics,
-                    owner.patch.queues().max(had).unwrap_or(NEW_TOPIC_QUEUES),
+                    owner
+                        .patch
+                        .queues()
+                        .max(claimed_queues)
+                        .unwrap_or(NEW_TOPIC_QUEUES),
                 ),
                 MetadataResourceKind::ConsumerGroup => (quota.consumer_groups, 0),
                 MetadataResourceKind::User => (quota.users, 0),
             };
-            let (used_names, used_queues) = usage.entry(owner.namespace.clone()).or_default();
-            let more_queues = queues - had.unwrap_or(0);
-            let limit = if had.is_none() && *used_names >= most {
-                format!("{most} {}s", kind.noun())
-            } else if more_queues > 0 && more_queues > quota.queues - *used_queues {
-                format!("{} queues", quota.queues)
+
+            let usage = usage_by_namespace
+                .entry(owner.namespace.clone())
+                .or_default();
+            let is_new_name = claimed_queues.is_none();
+            let added_queues = queues - claimed_queues.unwrap_or(0);
+            let exceeded_limit = if is_new_name && usage.names >= max_names {
+                Some(format!("{max_names} {}s", kind.noun()))
+            } else if added_queues > 0 && added_queues > quota.queues - usage.queues {
+                Some(format!("{} queues", quota.queues))
             } else {
-                *used_names += i32::from(had.is_none());
-                *used_queues += more_queues;
-                let namespace = owner.namespace.clone();
-                claims.insert(owner.name.clone(), TenantClaim { namespace, queues });
-                continue;
+                None
             };
-            let message =
-                format!("spec.tenants of the RocketCluster lets this namespace have {limit}");
-            exceeded.insert(owner.name.clone(), message);
+            if let Some(limit) = exceeded_limit {
+                let message =
+                    format!("spec.tenants of the RocketCluster lets this namespace have {limit}");
+                exceeded.insert(owner.name.clone(), message);
+                continue;
+            }
+
+            usage.names += i32::from(is_new_name);
+            usage.queues += added_queues;
+            let namespace = owner.namespace.clone();
+            claims.insert(owner.name.clone(), TenantClaim { namespace, queues });
         }
+
         exceeded
     }
 }
 
-/// Lets the claims of these topics count the queues that the brokers have, or are about to get.
+/// How much of its quota a tenant uses, for one kind of object.
+#[derive(Default)]
+struct QuotaUsage {
+    names: i32,
+    queues: i32,
+}
+
+/// Updates the claims of these topics to the number of queues that the brokers have, or are about
+/// to get.
 pub fn count_queues(
     claims: &mut TenantClaims,
     topics: &[DesiredMetadata],
@@ -223,20 +265,22 @@ pub fn count_queues(
         let rows = brokers
             .iter()
             .filter_map(|broker| broker.row(name)?.as_topic());
-        let Some(existing) = rows.map(|topic| topic.write_queue_nums).max() else {
+        let Some(existing_queues) = rows.map(|topic| topic.write_queue_nums).max() else {
             continue;
         };
-        let least = if all_answer {
+
+        // A claim is lowered only while all groups answer.
+        let minimum = if all_answer {
             owner.patch.queues()
         } else {
             Some(claim.queues)
         };
-        claim.queues = existing.max(least.unwrap_or(0));
+        claim.queues = existing_queues.max(minimum.unwrap_or(0));
     }
 }
 
-/// Ends the notes of names whose objects now say `Retain`, for a cluster whose brokers are not
-/// asked. The object of a tenant counts only for a name that it has claimed.
+/// Removes the notes of names whose objects now say `Retain`, for a cluster whose brokers are not
+/// queried. A tenant's object does this only for a name that it has claimed.
 pub fn cancel_deletions(
     objects: &[DesiredMetadata],
     claims: &TenantClaims,
@@ -246,64 +290,85 @@ pub fn cancel_deletions(
         let has_claim = claims
             .get(name)
             .is_some_and(|claim| claim.namespace == owner.namespace);
-        if owner.when_deleted == VolumeRetentionPolicy::Retain && (!owner.is_tenant || has_claim) {
+        let may_decide = !owner.is_tenant || has_claim;
+        if owner.when_deleted == VolumeRetentionPolicy::Retain && may_decide {
             notes.remove(name);
         }
     }
 }
 
-/// Takes from an object what its tenant may not have, and makes that its problem.
+/// Removes from an object what its tenant may not have, and records that as the object's problem.
 fn confine(object: &mut DesiredMetadata, tenant: &TenantSpec) {
-    let prefix = &tenant.prefix;
-    let mut refused = Vec::new();
-    match &mut object.patch {
-        MetadataPatch::Topic(_) => {}
-        MetadataPatch::ConsumerGroup(group) => {
-            if group
-                .lite
-                .take_if(|lite| !lite.topic.starts_with(prefix))
-                .is_some()
-            {
-                refused.push(format!("spec.lite.topic must begin with {prefix}"));
-            }
-            if group
-                .retry_queues
-                .take_if(|queues| *queues > MAX_RETRY_QUEUES)
-                .is_some()
-            {
-                refused.push(format!(
-                    "spec.retryQueues may be at most {MAX_RETRY_QUEUES}"
-                ));
-            }
-        }
-        MetadataPatch::User(user) => {
-            if std::mem::take(&mut user.super_user) {
-                refused.push("spec.superUser is only for the cluster's own namespace".to_owned());
-            }
-            let permissions = user.permissions.get_or_insert_default();
-            // All tenants would share its retry topic.
-            permissions.retain(|entry| entry.resource.strip_prefix("Group:") != Some(TOOLS_GROUP));
-            for entry in permissions.extract_if(.., |entry| !is_allowed(entry, prefix)) {
-                refused.push(format!(
-                    "{}: this namespace may allow only Pub, Sub and Get, on topics and groups that begin with {prefix}",
-                    entry.resource
-                ));
-            }
-            let limits = tenant.quota.per_user.iter().map(Quota::from);
-            let mut quota = user.quota.unwrap_or_default();
-            for (kind, limit) in limits.flat_map(Quota::limits) {
-                quota = quota.with(kind, quota.get(kind).unwrap_or(limit).min(limit).get());
-            }
-            user.quota = Some(quota);
-        }
-    }
-    if !refused.is_empty() {
-        object.problem = Some(MetadataProblem::NotAllowed(list(&refused)));
+    let violations = match &mut object.patch {
+        MetadataPatch::Topic(_) => Vec::new(),
+        MetadataPatch::ConsumerGroup(group) => confine_consumer_group(group, &tenant.prefix),
+        MetadataPatch::User(user) => confine_user(user, tenant),
+    };
+    if !violations.is_empty() {
+        object.problem = Some(MetadataProblem::NotAllowed(list(&violations)));
     }
 }
 
+/// Removes the settings that a tenant's consumer group may not have. Returns a sentence for each.
+fn confine_consumer_group(group: &mut ConsumerGroupPatch, prefix: &str) -> Vec<String> {
+    let mut violations = Vec::new();
+
+    if group
+        .lite
+        .as_ref()
+        .is_some_and(|lite| !lite.topic.starts_with(prefix))
+    {
+        group.lite = None;
+        violations.push(format!("spec.lite.topic must begin with {prefix}"));
+    }
+    if group
+        .retry_queues
+        .is_some_and(|queues| queues > MAX_RETRY_QUEUES)
+    {
+        group.retry_queues = None;
+        violations.push(format!(
+            "spec.retryQueues may be at most {MAX_RETRY_QUEUES}"
+        ));
+    }
+
+    violations
+}
+
+/// Removes the privileges that a tenant's user may not have, and returns a sentence for each. Also
+/// caps the user's quota at the tenant's limits.
+fn confine_user(user: &mut UserPatch, tenant: &TenantSpec) -> Vec<String> {
+    let prefix = &tenant.prefix;
+    let mut violations = Vec::new();
+
+    if user.super_user {
+        user.super_user = false;
+        violations.push("spec.superUser is only for the cluster's own namespace".to_owned());
+    }
+
+    let permissions = user.permissions.get_or_insert_default();
+    // The tools' group is dropped silently, because all tenants would share its retry topic.
+    permissions.retain(|entry| entry.resource.strip_prefix("Group:") != Some(TOOLS_GROUP));
+    for entry in permissions.extract_if(.., |entry| !is_allowed(entry, prefix)) {
+        violations.push(format!(
+            "{}: this namespace may allow only Pub, Sub and Get, on topics and groups that begin with {prefix}",
+            entry.resource
+        ));
+    }
+
+    let tenant_quota = tenant.quota.per_user.iter().map(Quota::from);
+    let mut quota = user.quota.unwrap_or_default();
+    for (kind, limit) in tenant_quota.flat_map(Quota::limits) {
+        let capped = quota.get(kind).unwrap_or(limit).min(limit);
+        quota = quota.with(kind, capped.get());
+    }
+    user.quota = Some(quota);
+
+    violations
+}
+
+/// Whether a tenant with this prefix may give a user this permission.
 fn is_allowed(entry: &PolicyEntryInfo, prefix: &str) -> bool {
-    let is_own = match entry.resource.split_once(':') {
+    let is_own_resource = match entry.resource.split_once(':') {
         Some(("Topic", name)) => name
             .strip_prefix(DLQ_GROUP_TOPIC_PREFIX)
             .unwrap_or(name)
@@ -311,32 +376,42 @@ fn is_allowed(entry: &PolicyEntryInfo, prefix: &str) -> bool {
         Some(("Group", name)) => name.starts_with(prefix),
         _ => false,
     };
-    let mut actions = entry.actions.iter();
-    entry.decision == "Deny" || is_own && actions.all(|a| ALLOWED_ACTIONS.contains(&a.as_str()))
+    let has_allowed_actions = entry
+        .actions
+        .iter()
+        .all(|action| ALLOWED_ACTIONS.contains(&action.as_str()));
+
+    entry.decision == "Deny" || (is_own_resource && has_allowed_actions)
 }
 
 /// The other accounts of the users with new claims, whose rows [`check_new_users`] needs.
 pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = String> {
-    let new = users
+    let new_users = users
         .iter()
         .filter(|user| user.has_new_claim && !user.lacks_password());
-    new.flat_map(|user| accounts::predecessors(&user.name).chain(accounts::successors(&user.name)))
+    new_users
+        .flat_map(|user| accounts::predecessors(&user.name).chain(accounts::successors(&user.name)))
 }
 
-/// Ends the new claims of users whose accounts the brokers have already, unless the user knows the
-/// password of the latest one. `users` have the names and passwords of their accounts.
-/// Returns the names whose accounts must not be touched.
+/// Keeps a tenant from taking over an existing account.
+///
+/// A user's new claim is withdrawn if the brokers already have accounts of that user, unless the
+/// object knows the password of the latest one. `users` have the names and passwords of their
+/// accounts. Returns the names whose accounts must not be touched.
 pub fn check_new_users(
     users: &mut [DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
     claims: &mut TenantClaims,
 ) -> BTreeSet<String> {
     let name_of = |user: &DesiredMetadata| accounts::split(&user.name).0.to_owned();
+
+    // Every new claim is refused until its account has passed the check.
     let mut refused: BTreeSet<String> = users
         .iter()
         .filter(|user| user.has_new_claim)
         .map(name_of)
         .collect();
+
     for user in users.iter_mut().filter(|user| user.has_new_claim) {
         let MetadataPatch::User(patch) = &mut user.patch else {
             continue;
@@ -352,16 +427,19 @@ pub fn check_new_users(
             Err(problem) => user.problem = Some(problem),
         }
     }
+
     for user in users.iter_mut().filter(|user| user.has_new_claim) {
-        // This is also how the account in an overlap stops counting.
+        // This also disables the previous account of an overlap, which has no password to check.
         if user.problem.is_none() && refused.contains(&name_of(user)) {
-            user.problem = Some(taken(&user.name));
+            user.problem = Some(name_taken(&user.name));
         }
     }
+
     claims.retain(|name, _| !refused.contains(name));
     refused
 }
 
+/// Checks that an account is the latest one of its user, and is either unused or has this password.
 fn check_account(
     account: &str,
     password: &str,
@@ -371,6 +449,7 @@ fn check_account(
         let message = format!("a tenant gets a new user only while all groups answer: {why}");
         return Err(MetadataProblem::WaitsForBrokers(message));
     }
+
     let rows = Vec::from_iter(brokers.iter().filter_map(|b| b.row(account)?.as_user()));
     let is_free_or_own = if rows.is_empty() {
         !accounts::predecessors(account).any(|earlier| may_exist(brokers, &earlier))
@@ -379,19 +458,22 @@ fn check_account(
             .all(|row| row.info.password.as_deref() == Some(password))
     };
     let is_latest = !accounts::successors(account).any(|later| may_exist(brokers, &later));
-    (is_free_or_own && is_latest)
-        .then_some(())
-        .ok_or_else(|| taken(account))
+
+    if is_free_or_own && is_latest {
+        Ok(())
+    } else {
+        Err(name_taken(account))
+    }
 }
 
-fn taken(account: &str) -> MetadataProblem {
+fn name_taken(account: &str) -> MetadataProblem {
     MetadataProblem::NotAllowed(format!(
-        "spec.user: the brokers have a user {} that is not this object's: choose another name, or bring its password in spec.passwordSecretRef",
+        "spec.user: the brokers already have a user {} that does not belong to this object: choose another name, or provide its password in spec.passwordSecretRef",
         accounts::split(account).0
     ))
 }
 
-/// Ends the claims among `names` that have neither an object nor a note, and that no broker has.
+/// Removes the claims among `names` that have neither an object nor a note, and that no broker has.
 pub fn release(
     claims: &mut TenantClaims,
     names: &BTreeSet<String>,
@@ -399,8 +481,12 @@ pub fn release(
     notes: &BTreeSet<String>,
     brokers: &[BrokerGroupMetadata],
 ) {
-    let in_use = objects.iter().map(|object| &object.name).chain(notes);
-    let in_use: BTreeSet<&str> = in_use.map(|name| accounts::split(name).0).collect();
+    let in_use: BTreeSet<&str> = objects
+        .iter()
+        .map(|object| &object.name)
+        .chain(notes)
+        .map(|name| accounts::split(name).0)
+        .collect();
     claims.retain(|name, _| {
         !names.contains(name) || in_use.contains(name.as_str()) || may_exist(brokers, name)
     });

@@ -100,7 +100,7 @@ fn a_topic_is_created_adopted_and_put_back_and_others_are_left_alone() {
     ];
     for (spec, expected) in [
         (
-            // Nothing is said about the queues, so an existing topic keeps its own.
+            // The spec does not set the queues, so an existing topic keeps its queue count.
             json!({}),
             vec!["broker-1 orders: readQueueNums=8 writeQueueNums=8"],
         ),
@@ -144,7 +144,7 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
         changes(&plan)
     };
 
-    // Producers stop first.
+    // The write queues are reduced first.
     assert!(shrinking(&orders, broker.table.as_ref().unwrap()).is_empty());
     assert_eq!(now(&broker), ["broker-0 orders: writeQueueNums=2"]);
     let table = broker.table.as_mut().unwrap();
@@ -228,7 +228,7 @@ fn what_lost_its_object_is_deleted_if_it_was_noted() {
     ];
     let first = plan(MetadataResourceKind::Topic, &kept, &brokers, &noted);
 
-    // The object of `orders` says Retain now.
+    // The object of `orders` now has the policy Retain.
     assert_eq!(first.notes, names(&["gone"]));
     let deletion = PlannedMetadataDeletion {
         name: "gone".to_owned(),
@@ -282,8 +282,8 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
         changes
     };
 
-    // What is on the group that leaves keeps to its object, so that nobody copies other settings
-    // from there.
+    // Existing topics on the leaving group still follow their objects, so that stale settings are
+    // not copied from there.
     assert_eq!(
         now(&brokers),
         ["broker-0 orders", "broker-1 orders", "broker-2 orders"]
@@ -305,7 +305,7 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
     pin(&mut brokers, &["keyed".to_owned()]);
     assert_eq!(now(&brokers)[0], "broker-1 keyed");
 
-    // It also stays on a group that leaves, or that does not answer.
+    // The ordered topic also stays on a group that is leaving or does not respond.
     brokers[0].leaves = true;
     pin(&mut brokers, &[]);
     assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
@@ -430,7 +430,7 @@ fn consumer_groups_have_the_names_of_the_protocol() {
     );
 }
 
-/// What the API server refuses, with the sentence that the user sees.
+/// Checks what the API server rejects, and the message that the user sees.
 #[test]
 fn rules_of_the_definitions() {
     let refused = |spec: Value, old: Option<Value>| -> String {
@@ -486,7 +486,8 @@ fn rules_of_the_definitions() {
     }
 }
 
-/// Otherwise server-side apply refuses the step from `{a: 1}` to `{}`.
+/// If such an object were not atomic, server-side apply would reject a change from `{a: 1}` to
+/// `{}`.
 #[test]
 fn objects_that_may_be_empty_are_atomic() {
     for crd in crate::api::crds() {
@@ -555,7 +556,8 @@ fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
         assert_eq!(json!(quota.unwrap_or_default()), *expected, "{spec}");
     }
 
-    // As brokers show it, or each reconcile would send it again.
+    // The quota must have the form in which brokers report it, or every reconcile would send it
+    // again.
     assert_eq!(of_user.unwrap().as_user().unwrap().info.quota, None);
 }
 

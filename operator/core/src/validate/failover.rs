@@ -1,4 +1,4 @@
-//! `spec.broker.failover`, and how far a cluster has come with it.
+//! `spec.broker.failover`, and the stages in which a cluster turns it on or off.
 
 use std::collections::BTreeMap;
 
@@ -31,12 +31,12 @@ const NAME_SERVER_KEYS: [&str; 6] = [
 /// Which brokers of a group are configured for failover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailoverStage {
-    /// None: the ordinals determine the roles.
+    /// No broker: the ordinals determine the roles.
     #[default]
     Off,
-    /// All of them.
+    /// All brokers.
     On(DataDurability),
-    /// Only the first one, which is the master. Failover is being turned off.
+    /// Only the first broker, which is the master. Failover is being turned off.
     Leaving,
 }
 
@@ -44,9 +44,10 @@ pub enum FailoverStage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct FailoverSettings {
-    /// What the spec asks for all groups.
+    /// The stage that the spec asks for, for all groups.
     pub wanted: FailoverStage,
-    /// Groups that are still on the way to it. Only [`crate::plan`] sets this.
+    /// The current stages of the groups that have not reached [`Self::wanted`] yet. Only
+    /// [`crate::plan`] sets this.
     pub staged: BTreeMap<i32, FailoverStage>,
     /// The number of name servers, if they host the controller.
     pub controllers: Option<i32>,
@@ -99,11 +100,13 @@ impl FailoverSettings {
     }
 }
 
+/// Checks that the mode, the number of name servers and the configuration allow failover.
 pub(super) fn check(spec: &RocketClusterSpec, name_servers: i32, problems: &mut SpecFieldErrors) {
     const PATH: &str = "spec.broker.failover";
     let Some(failover) = &spec.broker.failover else {
         return;
     };
+
     let mode = spec.mode;
     match mode {
         ClusterMode::MasterSlaveSync => {}
@@ -121,12 +124,14 @@ pub(super) fn check(spec: &RocketClusterSpec, name_servers: i32, problems: &mut 
             format!("{mode} has no slave to promote: use mode 2m-2s-async or 2m-2s-sync"),
         ),
     }
+
     if !CONTROLLER_COUNTS.contains(&name_servers) {
         problems.add(
             "spec.nameServer.replicas",
             format!("with {PATH} a majority of the name servers elects the masters, and it must survive the loss of one: set 3 or 5, not {name_servers}"),
         );
     }
+
     problems.owned_keys(
         "spec.broker.config",
         &spec.broker.config,

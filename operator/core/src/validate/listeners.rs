@@ -4,8 +4,8 @@ use super::SpecFieldErrors;
 use crate::api::{ListenerSpec, PORTS_PER_BROKER, RocketClusterSpec};
 use crate::names;
 
-/// Returns the listeners in the order of their names, so that their order in the spec restarts no
-/// pod.
+/// Checks the listeners, and returns them in the order of their names, so that reordering them in
+/// the spec restarts no pod.
 pub(super) fn check(
     cluster: &str,
     spec: &RocketClusterSpec,
@@ -17,11 +17,13 @@ pub(super) fn check(
         .security
         .as_ref()
         .and_then(|security| security.tls.as_ref());
-    for (at, listener) in spec.listeners.iter().enumerate() {
+
+    for (index, listener) in spec.listeners.iter().enumerate() {
         let mut add = |field: &str, sentence: String| {
-            problems.add(format!("spec.listeners[{at}].{field}"), sentence);
+            problems.add(format!("spec.listeners[{index}].{field}"), sentence);
         };
-        if spec.listeners[..at]
+
+        if spec.listeners[..index]
             .iter()
             .any(|other| other.name == listener.name)
         {
@@ -30,59 +32,77 @@ pub(super) fn check(
                 format!("there is another listener {}", listener.name),
             );
         }
+
         match (listener.tls, tls) {
             (Some(_), None) => add("tls", "needs spec.security.tls, which has the certificate".to_owned()),
-            (Some(own), Some(tls)) if tls.require_client_certificates && own.mode != tls.mode => add(
+            (Some(listener_tls), Some(tls)) if tls.require_client_certificates && listener_tls.mode != tls.mode => add(
                 "tls.mode",
                 "spec.security.tls.requireClientCertificates is for all listeners, so they must have the mode of spec.security.tls".to_owned(),
             ),
             _ => {}
         }
+
         for broker in &listener.brokers {
             let pod = &broker.pod;
-            let place = names::group_of(pod).zip(names::ordinal_of(pod));
-            if place
-                .is_none_or(|(group, ordinal)| names::broker_pod(cluster, group, ordinal) != *pod)
-            {
+            let is_broker_pod = names::group_of(pod)
+                .zip(names::ordinal_of(pod))
+                .is_some_and(|(group, ordinal)| names::broker_pod(cluster, group, ordinal) == *pod);
+            if !is_broker_pod {
                 let first = names::broker_pod(cluster, 0, 0);
                 add(
                     "brokers",
-                    format!("\"{pod}\" is no broker pod; they are named {first} and so on"),
+                    format!("\"{pod}\" is not a broker pod; they are named {first} and so on"),
                 );
             }
         }
-        let Some(first) = listener.first_port else {
-            continue;
-        };
-        let needed = replicas * PORTS_PER_BROKER;
-        if needed > listener.ports_per_group {
-            add(
-                "portsPerGroup",
-                format!("must be {needed} or more for groups of {replicas} brokers"),
-            );
-        }
-        let last = first + (last_group + 1) * listener.ports_per_group;
-        if last > i32::from(u16::MAX) {
-            add(
-                "firstPort",
-                format!(
-                    "is too high: broker group {last_group} would have port {last}, and there is none above 65535"
-                ),
-            );
-        }
-        if listener
-            .grpc_bootstrap_port
-            .is_some_and(|port| (first..=last).contains(&port))
-        {
-            add(
-                "grpcBootstrapPort",
-                format!(
-                    "ports {first} to {last} belong to name servers and brokers: choose one below firstPort"
-                ),
-            );
-        }
+
+        check_ports(listener, last_group, replicas, add);
     }
+
     let mut sorted = spec.listeners.clone();
     sorted.sort_by(|a, b| a.name.cmp(&b.name));
     sorted
+}
+
+/// Checks that the ports from `firstPort` on have room for all brokers. Calls `add` with the field
+/// and the message of each error.
+fn check_ports(
+    listener: &ListenerSpec,
+    last_group: i32,
+    replicas: i32,
+    mut add: impl FnMut(&str, String),
+) {
+    let Some(first) = listener.first_port else {
+        return;
+    };
+
+    let needed_ports = replicas * PORTS_PER_BROKER;
+    if needed_ports > listener.ports_per_group {
+        add(
+            "portsPerGroup",
+            format!("must be {needed_ports} or more for groups of {replicas} brokers"),
+        );
+    }
+
+    let last = first + (last_group + 1) * listener.ports_per_group;
+    if last > i32::from(u16::MAX) {
+        add(
+            "firstPort",
+            format!(
+                "is too high: broker group {last_group} would have port {last}, and there is none above 65535"
+            ),
+        );
+    }
+
+    if listener
+        .grpc_bootstrap_port
+        .is_some_and(|port| (first..=last).contains(&port))
+    {
+        add(
+            "grpcBootstrapPort",
+            format!(
+                "ports {first} to {last} belong to name servers and brokers: choose one below firstPort"
+            ),
+        );
+    }
 }

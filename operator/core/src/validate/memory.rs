@@ -17,32 +17,36 @@ fn reserved_mib(config: &BTreeMap<String, String>) -> [u64; 2] {
     })
 }
 
-/// The limit of a broker with these keys, unless the spec has one.
+/// The memory limit of a broker with this configuration, if the spec sets none.
 pub(crate) fn default_limit_mib(config: &BTreeMap<String, String>) -> u64 {
     let [budget, ring] = reserved_mib(config);
     (budget.max(ring) * LIMIT_PER_BUDGET).max(MIN_DEFAULT_LIMIT_MIB)
 }
 
-/// Such a broker would start, and be killed only under load, when no rollback helps.
+/// Rejects a memory limit that has no room for the reserved memory. Such a broker would start, and
+/// be killed only under load, when no rollback helps.
 pub(super) fn check(
     broker: &BrokerSpec,
     config: &BTreeMap<String, String>,
     problems: &mut SpecFieldErrors,
 ) {
     let reserved: u64 = reserved_mib(config).iter().sum();
+
+    // Pools without their own resources share one path, so the map below reports it once.
     let limits = broker
         .pools_or_default()
         .into_iter()
         .enumerate()
         .filter_map(|(index, pool)| {
             let (path, resources) = match pool.resources {
-                Some(own) => (format!("spec.broker.pools[{index}]"), own),
+                Some(pool_resources) => (format!("spec.broker.pools[{index}]"), pool_resources),
                 None => ("spec.broker".to_owned(), broker.resources.clone()?),
             };
             Some((path, resources.limits?.remove("memory")?.0))
         });
+
     for (path, limit) in BTreeMap::from_iter(limits) {
-        // For Kubernetes, a limit of 0 is none.
+        // Kubernetes treats a limit of 0 as no limit.
         let too_small = 1..=u128::from(reserved) << 20;
         if size_bytes(&limit).is_some_and(|bytes| too_small.contains(&bytes)) {
             problems.add(

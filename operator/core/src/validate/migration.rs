@@ -1,4 +1,4 @@
-//! `spec.broker.names` and `spec.bootstrap.migration`, and how far a cluster has moved in.
+//! `spec.broker.names` and `spec.bootstrap.migration`, and the stages of a migration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,21 +11,21 @@ use crate::names::group_name;
 /// Added to the ordinal of a slave while the old cluster has slaves with the small ids.
 const SLAVE_ID_OFFSET: i64 = 100;
 
-/// How far a broker group has moved in.
+/// How far the migration of a broker group has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MigrationStage {
     /// Like [`Self::Following`], but `takeOver` has named the group ever since it was created. Such
-    /// an entry may have been written for an earlier cluster, and does not count.
+    /// an entry may have been written for an earlier cluster, so it is ignored.
     #[default]
     Created,
-    /// All its brokers are slaves of the old master, which is as its owner has configured it.
+    /// All brokers of the group are slaves of the old master, which the operator has not changed.
     Following,
-    /// The same, but the operator may have changed the old master.
+    /// Like [`Self::Following`], but the operator may have changed the old master.
     Closing {
         /// When the old master was last seen in the routes of producers, in seconds since 1970.
         since: i64,
-        /// Its keys before the first change.
+        /// The old master's configuration keys before the first change.
         before: BTreeMap<String, String>,
     },
     /// The first broker is the master.
@@ -36,7 +36,7 @@ pub enum MigrationStage {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MigrationSettings {
     pub spec: MigrationSpec,
-    /// By group. Only [`crate::plan`] sets this.
+    /// The stage of each group. Only [`crate::plan`] sets this.
     pub stages: BTreeMap<i32, MigrationStage>,
 }
 
@@ -76,7 +76,7 @@ impl ValidatedBrokerSpec {
     }
 }
 
-/// Returns the names of the groups.
+/// Checks that the names of the groups are valid and unique, and returns them.
 fn check_names(
     broker: &BrokerSpec,
     groups: &BTreeSet<i32>,
@@ -86,15 +86,18 @@ fn check_names(
     for name in &broker.names {
         check_rocketmq_name(PATH, name, problems);
     }
-    let mut all = BTreeSet::new();
+
+    let mut names = BTreeSet::new();
     for group in groups {
-        if let Some(twice) = all.replace(broker.group_name(*group)) {
-            problems.add(PATH, format!("two groups would have the name {twice}"));
+        if let Some(duplicate) = names.replace(broker.group_name(*group)) {
+            problems.add(PATH, format!("two groups would have the name {duplicate}"));
         }
     }
-    all
+
+    names
 }
 
+/// Checks `spec.broker.names`, and that nothing in the spec conflicts with a migration.
 pub(super) fn check(
     spec: &RocketClusterSpec,
     groups: &BTreeSet<i32>,
@@ -106,6 +109,7 @@ pub(super) fn check(
     let Some(migration) = spec.migration() else {
         return;
     };
+
     problems.duration(
         &format!("{PATH}.drainPeriod"),
         migration.drain_period,
@@ -117,6 +121,7 @@ pub(super) fn check(
             "a dledger group cannot copy the log of a master: choose another mode",
         );
     }
+
     let restores = broker
         .backup
         .as_ref()
@@ -133,16 +138,19 @@ pub(super) fn check(
         if is_set {
             problems.add(
                 field,
-                format!("the old brokers cannot take part in it: add it when {PATH} is removed"),
+                format!(
+                    "cannot be used together with the old brokers: set it after {PATH} is removed"
+                ),
             );
         }
     }
     if spec.restore().is_some() {
         problems.add(
             PATH,
-            "a cluster begins either with it or with spec.bootstrap.restore",
+            "cannot be combined with spec.bootstrap.restore: set only one of them",
         );
     }
+
     for name in migration
         .take_over
         .iter()

@@ -12,7 +12,7 @@ use crate::api::{
     AntiAffinity, ClusterMode, MAX_GROUPS, PoolPlacementSpec, RocketCluster, StorageSpec,
 };
 
-/// What the groups of a pool have instead of the settings of `spec.broker`.
+/// The settings with which the groups of a pool override those of `spec.broker`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BrokerPool {
@@ -20,7 +20,8 @@ pub struct BrokerPool {
     pub name: String,
     pub first_group: i32,
     pub size: Option<String>,
-    /// Its own, or that of `spec.broker.storage`; `None` is the default class.
+    /// The pool's own storage class, or else the one in `spec.broker.storage`; `None` is the
+    /// default class.
     pub storage_class_name: Option<String>,
     pub pod_settings: PoolPodSettings,
 }
@@ -47,13 +48,18 @@ impl ValidatedBrokerSpec {
         self.groups.keys().copied().collect()
     }
 
-    /// The pool of a group. For one that this cluster does not have, it is the pool that would get
-    /// it by growing, or else one without settings of its own.
+    /// The pool of a group. For a group that this cluster does not have, it is the pool that would
+    /// get the group by growing, or else a pool without settings of its own.
     pub fn pool(&self, group: i32) -> Arc<BrokerPool> {
-        let below = || self.pools.iter().filter(|pool| pool.first_group <= group);
-        let own = self.groups.get(&group);
-        let found = own.or_else(|| below().max_by_key(|pool| pool.first_group));
-        found.cloned().unwrap_or_else(|| {
+        let nearest_below = || {
+            self.pools
+                .iter()
+                .filter(|pool| pool.first_group <= group)
+                .max_by_key(|pool| pool.first_group)
+        };
+        let pool = self.groups.get(&group).or_else(nearest_below);
+
+        pool.cloned().unwrap_or_else(|| {
             Arc::new(BrokerPool {
                 storage_class_name: self.storage.storage_class_name.clone(),
                 ..BrokerPool::default()
@@ -77,37 +83,45 @@ impl ValidatedBrokerSpec {
     }
 }
 
-/// The number of groups of the pool that has none of its own.
+/// Checks `spec.broker.groups`, and returns the number of groups of the pool that has no count of
+/// its own.
 fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
     const PATH: &str = "spec.broker.groups";
     let broker = &cluster.spec.broker;
     let mode = cluster.spec.mode;
-    let scaled = broker.pools.iter().filter(|pool| pool.groups.is_none());
-    if !broker.pools.is_empty() && scaled.count() != usize::from(broker.groups.is_some()) {
+
+    let pools_without_count = broker.pools.iter().filter(|pool| pool.groups.is_none());
+    if !broker.pools.is_empty()
+        && pools_without_count.count() != usize::from(broker.groups.is_some())
+    {
         problems.add(
             PATH,
             "is the number of groups of the one pool that has none of its own: leave groups out of exactly one pool, or out of spec.broker",
         );
     }
-    // A number that was left out is no wish to remove groups.
-    let there = match mode {
+
+    // Omitting the field must not remove groups, so the default is at least the current number.
+    let current_groups = match mode {
         ClusterMode::SingleMaster => None,
         _ => cluster.status.as_ref().and_then(|status| status.groups),
     };
-    let default = mode.default_groups().max(there.unwrap_or(0));
+    let default = mode.default_groups().max(current_groups.unwrap_or(0));
     let groups = broker.groups.unwrap_or(default);
     problems.range(PATH, groups, MAX_GROUPS);
     groups.clamp(1, MAX_GROUPS)
 }
 
+/// Checks the pools, and assigns each broker group to its pool.
 pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> PoolLayout {
     let broker = &cluster.spec.broker;
-    let scaled = scaled_groups(cluster, problems);
+    let scaled_count = scaled_groups(cluster, problems);
+
     let mut layout = PoolLayout::default();
     let pools = &mut layout.pools;
     let groups = &mut layout.groups;
-    for (at, spec) in broker.pools_or_default().into_iter().enumerate() {
-        let path = format!("spec.broker.pools[{at}]");
+
+    for (index, spec) in broker.pools_or_default().into_iter().enumerate() {
+        let path = format!("spec.broker.pools[{index}]");
         if pools.iter().any(|other| other.name == spec.name) {
             problems.add(&path, format!("there is another pool {}", spec.name));
         }
@@ -118,19 +132,26 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
             let sentence = "affinity replaces spec.broker.pod.antiAffinity: set only one of them";
             problems.add(format!("{path}.pod"), sentence);
         }
-        let numbers = spec.numbers(scaled);
+
+        // The pool's group numbers must be in range, and must not overlap with those of an earlier
+        // pool.
+        let numbers = spec.numbers(scaled_count);
         if numbers.start < 0 || numbers.end > MAX_GROUPS {
             let sentence = format!("the numbers of broker groups are 0 to {}", MAX_GROUPS - 1);
             problems.add(path, sentence);
             continue;
         }
         if let Some((group, other)) = numbers.clone().find_map(|n| groups.get_key_value(&n)) {
-            let sentence = format!("the pool {} has broker group {group}, too", other.name);
+            let sentence = format!(
+                "broker group {group} already belongs to the pool {}",
+                other.name
+            );
             problems.add(path, sentence);
         }
         if spec.groups.is_none() {
             layout.scaled_groups = Some(numbers.clone());
         }
+
         let pool = Arc::new(BrokerPool {
             name: spec.name,
             first_group: spec.first_group,
@@ -147,6 +168,7 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
         groups.extend(numbers.map(|group| (group, Arc::clone(&pool))));
         pools.push(pool);
     }
+
     if groups.is_empty() {
         problems.add("spec.broker.pools", "a cluster needs a broker group");
     } else if cluster.spec.mode == ClusterMode::SingleMaster && groups.len() > 1 {
@@ -155,5 +177,6 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
             "single-master has one broker group; use mode multi-master for more",
         );
     }
+
     layout
 }

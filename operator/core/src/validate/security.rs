@@ -5,25 +5,25 @@ use serde_json::{Value, json};
 use crate::api::{SecurityEnforcementMode, SecuritySpec};
 use crate::names;
 
-/// What the servers of a cluster use.
+/// The authentication and TLS settings of a cluster's servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecuritySettings {
     /// Whether there are users, and whether requests without one are refused.
     pub authentication: Option<SecurityEnforcementMode>,
-    /// As whom the brokers sign their requests, if there are users.
+    /// The passwords with which the brokers sign their requests, if there are users.
     pub signs: PasswordRotation,
     pub tls: Option<ValidatedTlsSpec>,
     /// Clients need a certificate, too, if TLS is enforced.
     pub requires_client_certificates: bool,
 }
 
-/// The passwords for requests of brokers to each other, as numbers (`brokersPasswordRenewal`).
-/// Each number has a user of its own, because a user has only one password.
+/// The generations (`brokersPasswordRenewal`) of the password for requests between brokers. Each
+/// generation has a user of its own, because a user has only one password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PasswordRotation {
-    /// Brokers, console and operator sign with this one.
+    /// The generation with which brokers, console and operator sign.
     pub with: i32,
-    /// Brokers know this one, too, while some of them sign with it.
+    /// Another generation that brokers accept, while some of them sign with it.
     pub knows: Option<i32>,
 }
 
@@ -39,16 +39,17 @@ impl PasswordRotation {
     }
 }
 
-/// The certificates of a server, and what it insists on.
+/// The certificates of a server, and how strictly it requires TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValidatedTlsSpec {
-    /// The Secret with its certificates.
+    /// The Secret with the server's certificates.
     pub secret: String,
-    /// Another Secret whose authority it trusts, while the cluster moves from one to the other.
+    /// Another Secret whose CA the server trusts, while the cluster moves from one Secret to the
+    /// other.
     pub extra_ca: Option<String>,
-    /// Whether it checks the certificates of the other servers.
+    /// Whether the server verifies the certificates of the other servers.
     pub checks: bool,
-    /// Whether it refuses clients without TLS.
+    /// Whether the server rejects clients without TLS.
     pub mode: SecurityEnforcementMode,
 }
 
@@ -91,28 +92,31 @@ impl SecuritySettings {
         let Some(spec) = spec else {
             return Self::default();
         };
+
         let tls = spec.tls.as_ref();
         Self {
-            authentication: spec.authentication.as_ref().map(|asked| asked.mode),
+            authentication: spec
+                .authentication
+                .as_ref()
+                .map(|authentication| authentication.mode),
             signs: PasswordRotation::only(spec.brokers_password()),
-            tls: tls.map(|asked| ValidatedTlsSpec {
-                secret: asked
+            tls: tls.map(|tls| ValidatedTlsSpec {
+                secret: tls
                     .secret_ref
                     .clone()
                     .map_or_else(|| names::tls_secret(cluster), |secret| secret.name),
                 extra_ca: None,
                 checks: true,
-                mode: asked.mode,
+                mode: tls.mode,
             }),
-            requires_client_certificates: tls
-                .is_some_and(|asked| asked.require_client_certificates),
+            requires_client_certificates: tls.is_some_and(|tls| tls.require_client_certificates),
         }
     }
 
-    /// Why these settings protect less than they seem to, if so.
+    /// A warning, if these settings protect less than they seem to.
     pub fn warning(&self) -> Option<&'static str> {
         (self.authentication.is_some() && self.tls.is_none()).then_some(
-            "spec.security.authentication protects little without TLS with checked peers: add spec.security.tls",
+            "spec.security.authentication protects little unless servers verify each other with TLS: add spec.security.tls",
         )
     }
 

@@ -7,7 +7,7 @@ use kube::ResourceExt as _;
 use crate::api::{RocketCluster, TenantSpec};
 use crate::names::internal_username;
 
-/// The entries of `spec.tenants` that cannot be, by their index, each with the reason.
+/// The invalid entries of `spec.tenants`, by their index, each with the reason.
 pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
     let spec = &cluster.spec;
     let tenants = &cluster.spec.tenants;
@@ -17,29 +17,35 @@ pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
         format!("{}-0", spec.broker.name_prefix),
         internal_username(2),
     ];
+
     let conflict = |index: usize, tenant: &TenantSpec| {
         let prefix = &tenant.prefix;
         let namespace = &tenant.namespace;
-        let mut others = tenants.iter().enumerate().filter(|(at, _)| *at != index);
-        let mut reserved = reserved.iter().chain(&spec.broker.names);
         if cluster.metadata.namespace.as_ref() == Some(namespace) {
-            Some(format!("{namespace} is the cluster's own namespace"))
-        } else if let Some(name) = reserved.find(|name| name.starts_with(prefix)) {
-            Some(format!(
-                "the prefix {prefix} covers {name}, which the cluster uses itself"
-            ))
-        } else {
-            let (at, _) = others.find(|(_, other)| {
-                other.namespace == *namespace
-                    || other.prefix.starts_with(prefix)
-                    || prefix.starts_with(&other.prefix)
-            })?;
-            Some(format!(
-                "its namespace or prefix overlaps with spec.tenants[{at}]"
-            ))
+            return Some(format!("{namespace} is the cluster's own namespace"));
         }
+
+        let mut cluster_names = reserved.iter().chain(&spec.broker.names);
+        if let Some(name) = cluster_names.find(|name| name.starts_with(prefix)) {
+            return Some(format!(
+                "the prefix {prefix} covers {name}, which the cluster uses itself"
+            ));
+        }
+
+        let overlaps = |other: &TenantSpec| {
+            other.namespace == *namespace
+                || other.prefix.starts_with(prefix)
+                || prefix.starts_with(&other.prefix)
+        };
+        let other_index = (0..tenants.len()).find(|&i| i != index && overlaps(&tenants[i]))?;
+        Some(format!(
+            "its namespace or prefix overlaps with spec.tenants[{other_index}]"
+        ))
     };
-    let all = tenants.iter().enumerate();
-    all.filter_map(|(index, tenant)| Some((index, conflict(index, tenant)?)))
+
+    tenants
+        .iter()
+        .enumerate()
+        .filter_map(|(index, tenant)| Some((index, conflict(index, tenant)?)))
         .collect()
 }

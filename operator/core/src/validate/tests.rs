@@ -1,5 +1,5 @@
-//! The same wrong inputs are given to the rules of the API server (the definition's CEL rules,
-//! without a server) and to `validate`.
+//! Gives the same invalid inputs to the CRD's CEL rules (evaluated without an API server) and to
+//! `validate`.
 
 use std::sync::LazyLock;
 
@@ -30,7 +30,8 @@ fn problems(cluster: &RocketCluster) -> String {
         .unwrap_or_else(|invalid| invalid.to_string())
 }
 
-/// What the rules refuse. `validate_cel` would build the schema anew, which takes most of its time.
+/// Returns the errors of the CEL rules. This avoids `validate_cel`, which spends most of its time
+/// rebuilding the schema.
 fn cel_errors(new: &RocketCluster, old: Option<&RocketCluster>) -> String {
     static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
         let schema = RocketCluster::crd().spec.versions.remove(0).schema.unwrap();
@@ -158,11 +159,11 @@ fn the_proxy_of_the_console_has_addresses_and_signs_everybody_in() {
         ),
         (
             json!({"proxy": {"userHeader": "X User"}}),
-            "takes the name of a header",
+            "must be the name of a header",
         ),
         (
             json!({"signIn": false, "proxy": proxy}),
-            "with a proxy everybody has a user",
+            "a proxy signs everybody in",
         ),
     ] {
         let message = problems(&with(console));
@@ -274,17 +275,17 @@ fn changes_that_are_refused() {
         (
             json!({"mode": "multi-master"}),
             json!({"mode": "dledger"}),
-            "make a second cluster and migrate",
+            "create a second cluster and migrate",
         ),
         (
             json!({"mode": "dledger"}),
             json!({"mode": "multi-master"}),
-            "make a second cluster and migrate",
+            "create a second cluster and migrate",
         ),
         (
             json!({"mode": "2m-2s-sync"}),
             json!({"mode": "dledger"}),
-            "make a second cluster and migrate",
+            "create a second cluster and migrate",
         ),
         (
             json!({"mode": "single-master", "broker": {"storage": {"size": "2Gi"}}}),
@@ -317,7 +318,7 @@ fn owned_keys_are_refused_with_their_owner() {
     for (config, sentence) in [
         (
             json!({"brokerName": "x"}),
-            "spec.broker.config.brokerName: brokerName belongs to spec.broker.namePrefix; take it out of config",
+            "spec.broker.config.brokerName: brokerName belongs to spec.broker.namePrefix; remove it from config",
         ),
         (
             json!({"brokerClusterName": "x"}),
@@ -336,14 +337,14 @@ fn owned_keys_are_refused_with_their_owner() {
             json!({"namesrvAddr": "x"}),
             "belongs to the operator, which gives",
         ),
-        (json!({"a b": 1}), "not the name of a property"),
+        (json!({"a b": 1}), "not a valid property name"),
         (
             json!({"deleteWhen": [4, 16]}),
-            "several values are one text",
+            "several values as one string",
         ),
         (
             json!({"x": {"y": 1}}),
-            "takes text, a number or a truth value",
+            "must be a string, a number or a boolean",
         ),
         (
             json!({"shutdownDrainMs": "soon"}),
@@ -374,7 +375,7 @@ fn values_that_cannot_be_are_refused_before_any_broker_meets_them() {
     for (spec, sentence) in [
         (
             json!({"mode": "single-master", "broker": {"config": {"fileReservedTime": "soon"}}}),
-            "spec.broker.config.fileReservedTime: \"soon\" is not a whole number of 32 bits",
+            "spec.broker.config.fileReservedTime: \"soon\" is not a whole number of hours from 1 to 2147483647, such as 72",
         ),
         (
             json!({"mode": "single-master", "broker": {"config": {"traceOn": "perhaps"}}}),
@@ -390,7 +391,7 @@ fn values_that_cannot_be_are_refused_before_any_broker_meets_them() {
         ),
         (
             json!({"mode": "2m-2s-sync", "broker": {"config": {"preferredLeaderId": "n0"}}}),
-            "has a meaning in mode dledger only",
+            "applies only to mode dledger",
         ),
         (
             json!({"mode": "dledger", "broker": {"config": {"dLegerPeers": "n0-x:1"}}}),
@@ -470,7 +471,7 @@ fn defaults_come_from_the_mode_and_the_installation() {
 }
 
 #[test]
-fn sizes() {
+fn quantities_are_parsed_as_bytes() {
     for (text, bytes) in [
         ("1", Some(1)),
         ("1k", Some(1000)),
@@ -543,7 +544,7 @@ fn a_restore_needs_a_new_cluster_and_a_time() {
         "dledger",
         json!({"from": "s3://b", "at": "2026-13-31T12:00:00Z"}),
     ));
-    assert!(message.contains("there is no time 2026-13-31"), "{message}");
+    assert!(message.contains("is not a valid time"), "{message}");
 
     let restored = with("2m-2s-sync", sound);
     let plain = with("2m-2s-sync", serde_json::Value::Null);
@@ -553,7 +554,7 @@ fn a_restore_needs_a_new_cluster_and_a_time() {
         .validate_cel_update(&plain)
         .unwrap_err()
         .to_string();
-    assert!(message.contains("is for a new cluster"), "{message}");
+    assert!(message.contains("only on a new cluster"), "{message}");
     let both = json!({"from": "s3://b", "at": "2026-01-31T12:00:00Z", "backup": "x"});
     assert!(cel(&with("2m-2s-sync", both)).contains("only one of"));
 }
@@ -661,7 +662,7 @@ fn what_platforms_add_must_not_collide_with_the_operator() {
         ),
         (
             json!({"listeners": [{"name": "a", "type": "HostPort", "brokers": [{"pod": "other-broker-0-0"}]}]}),
-            "is no broker pod",
+            "is not a broker pod",
         ),
         (
             json!({"networkPolicy": {"egress": {}}, "broker": {"backup": {"to": "s3://b"}}}),

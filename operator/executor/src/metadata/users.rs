@@ -8,6 +8,7 @@ use protocol::body::{AclInfo, PolicyInfo, UserInfo};
 
 const SUBJECT_PREFIX: &str = "User:";
 
+/// Reads the users with these names from a broker, including their permissions.
 pub(super) async fn read(
     admin: &AdminClient,
     broker: &str,
@@ -26,12 +27,14 @@ pub(super) async fn read(
     if table.is_empty() {
         return Ok(table);
     }
+
     for acl in admin.acls(broker, "", "").await? {
         let subject = acl.subject.as_deref().unwrap_or_default();
         let name = subject.strip_prefix(SUBJECT_PREFIX).unwrap_or(subject);
         let Some(BrokerMetadataEntry::User(user)) = table.get_mut(name) else {
             continue;
         };
+
         for policy in acl.policies {
             if policy.policy_type.as_deref() == Some("Default") {
                 user.has_default_policy |= !policy.entries.is_empty();
@@ -46,8 +49,9 @@ pub(super) async fn read(
 
 /// Creates or changes a user. New permissions are granted before old ones are revoked.
 ///
-/// If the broker refuses the password or the new permissions, the quota is set and old permissions
-/// are revoked anyway. Otherwise a tenant could keep what it may not have any more.
+/// If the broker rejects the password or the new permissions, the quota is still set and the old
+/// permissions are still revoked. Otherwise a tenant could keep rights that it is no longer allowed
+/// to have. The first rejection is returned at the end.
 pub(super) async fn write(
     admin: &AdminClient,
     broker: &str,
@@ -57,8 +61,9 @@ pub(super) async fn write(
     if before.is_none() {
         admin.create_user(broker, &after.info).await?;
     }
+
     let mut refusal = None;
-    // Upstream's brokers ignore the status of a new user.
+    // A new user is updated too, because Apache's brokers ignore the status when they create one.
     if before.is_none_or(|before| before.info != after.info) {
         // Without the field, the broker would keep a quota that is to be removed.
         let mut info = UserInfo {
@@ -70,47 +75,71 @@ pub(super) async fn write(
             admin.update_user(broker, &info).await?;
         }
     }
+
+    write_permissions(admin, broker, before, after, &mut refusal).await?;
+    refusal.map_or(Ok(()), Err)
+}
+
+/// Grants a user's new permissions, and then revokes the obsolete ones. If the broker rejects the
+/// grant, that error is stored in `refusal`, unless it already holds an earlier one.
+async fn write_permissions(
+    admin: &AdminClient,
+    broker: &str,
+    before: Option<&UserAccount>,
+    after: &UserAccount,
+    refusal: &mut Option<AdminError>,
+) -> Result<()> {
     let subject = format!("{SUBJECT_PREFIX}{}", after.info.username);
-    let mut old = before.map_or(&[][..], |before| &before.permissions);
+    let new_entries = &after.permissions;
+    let mut old_entries = before.map_or(&[][..], |before| &before.permissions);
+
+    // A default policy can only be deleted together with all other permissions of the user.
     if before.is_some_and(|before| before.has_default_policy) && !after.has_default_policy {
-        // There is no other way to delete a permission of this type.
         admin.revoke(broker, &subject, None).await?;
-        old = &[];
+        old_entries = &[];
     }
-    let new = &after.permissions;
-    let entries: Vec<_> = new.iter().filter(|e| !old.contains(e)).cloned().collect();
+
+    let added_entries: Vec<_> = new_entries
+        .iter()
+        .filter(|e| !old_entries.contains(e))
+        .cloned()
+        .collect();
     let mut is_granted = true;
-    if !entries.is_empty() {
+    if !added_entries.is_empty() {
         let acl = AclInfo {
             subject: Some(subject.clone()),
             policies: vec![PolicyInfo {
-                entries,
+                entries: added_entries,
                 policy_type: None,
             }],
         };
-        is_granted = !is_refused(admin.grant(broker, &acl).await, &mut refusal)?;
+        is_granted = !is_refused(admin.grant(broker, &acl).await, refusal)?;
     }
-    for entry in old {
-        let stays = if is_granted {
-            new.iter().any(|other| other.resource == entry.resource)
+
+    for entry in old_entries {
+        let is_kept = if is_granted {
+            new_entries
+                .iter()
+                .any(|other| other.resource == entry.resource)
         } else {
-            // What was refused may have been meant to replace a denial.
-            new.contains(entry) || entry.decision == "Deny"
+            // Denials are kept, because a rejected entry may have been meant to replace one.
+            new_entries.contains(entry) || entry.decision == "Deny"
         };
-        if !stays {
+        if !is_kept {
             admin
                 .revoke(broker, &subject, Some(&entry.resource))
                 .await?;
         }
     }
-    refusal.map_or(Ok(()), Err)
+    Ok(())
 }
 
-/// Keeps the first refusal for later. Other errors are returned.
-fn is_refused(result: Result<()>, first: &mut Option<AdminError>) -> Result<bool> {
+/// Returns whether the broker rejected a request, and stores the rejection in `first_refusal` if
+/// that is still empty. Other errors are propagated.
+fn is_refused(result: Result<()>, first_refusal: &mut Option<AdminError>) -> Result<bool> {
     match result {
         Err(refusal @ AdminError::Refused { .. }) => {
-            first.get_or_insert(refusal);
+            first_refusal.get_or_insert(refusal);
             Ok(true)
         }
         other => other.map(|()| false),

@@ -1,6 +1,7 @@
-//! The controller of backups on request: `RocketBackup`. It asks the sidecar of each group's master
-//! until all have saved their stores. The sidecars keep their part under the name of the object, so
-//! a repeated request changes nothing.
+//! The controller of `RocketBackup`, which makes backups on request.
+//!
+//! It polls the sidecar of each group's master until all of them have saved their stores. The
+//! sidecars store their parts under the name of the object, so repeating a request is harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,11 +26,11 @@ use crate::error::{Error, KubeResultExt, is_not_found};
 
 /// Time until the next request while a backup is being made.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Time until the next look if the user has to do something first.
+/// Time until the next reconcile of a backup that waits for the user.
 const BLOCKED_REQUEUE_INTERVAL: Duration = Duration::from_secs(15);
-/// The longest time until the next look at a backup that expires.
+/// Maximum time until the next reconcile of a backup that has an expiry time.
 const MAX_REQUEUE_INTERVAL: Duration = Duration::from_secs(86_400);
-/// Limit of brokers that are asked at the same time for one backup.
+/// Maximum number of sidecars that are queried concurrently for one backup.
 const IN_FLIGHT: usize = 32;
 
 /// A RocketBackup, or the error if it cannot be parsed.
@@ -41,7 +42,8 @@ pub struct BackupReconcileContext {
     pub agents: Arc<dyn BackupAgentClient>,
 }
 
-/// Serves the backups of these namespaces (all, if there are none in the list) until `shutdown`.
+/// Reconciles the backups in `namespaces` until `shutdown` is cancelled. An empty list means all
+/// namespaces.
 pub async fn run(
     shared: Arc<BackupReconcileContext>,
     namespaces: &[String],
@@ -63,7 +65,7 @@ pub async fn run(
             .for_each(|result| {
                 use kube::runtime::controller::Error;
                 if let Err(error @ (Error::QueueError(_) | Error::RunnerError(_))) = result {
-                    tracing::warn!(%error, "a watch failed, and is started again");
+                    tracing::warn!(%error, "a watch failed and will be restarted");
                 }
                 future::ready(())
             })
@@ -71,23 +73,24 @@ pub async fn run(
     .await;
 }
 
-/// After a failure, the next reconcile of this object waits longer each time.
+/// Requeues a backup whose reconcile has failed, with exponential backoff.
 fn error_policy(
     object: Arc<RocketBackupParseResult>,
     error: &Error,
     shared: Arc<BackupReconcileContext>,
 ) -> Action {
-    let counted = backoff_key(&object.name_any());
+    let key = backoff_key(&object.name_any());
     retry(
         &shared.context,
         &*object,
-        &counted,
+        &key,
         "reconcile of a backup",
         error,
     )
 }
 
-/// The name under which failures are counted. A slash is in no name of an object.
+/// The key under which a backup's failures are counted. It cannot collide with the name of an
+/// object, because those never contain a slash.
 fn backoff_key(backup: &str) -> String {
     format!("{backup}/backup")
 }
@@ -100,20 +103,22 @@ pub async fn reconcile(
     let backup = match &object.0 {
         Ok(backup) => backup,
         Err(backup) => {
-            // The status of a complete backup is not written again, so the report would stay.
+            // The status of a completed backup is never rewritten, so this report would never be
+            // cleared.
             if backup.status["phase"] != serde_json::json!(BackupPhase::Completed) {
                 unreadable::report(&shared.context, &object).await;
             }
             return Ok(Action::await_change());
         }
     };
-    let next = reconcile_backup(backup, &shared).await?;
+
+    let action = reconcile_backup(backup, &shared).await?;
     let namespace = backup.namespace().unwrap_or_default();
     let name = backup.name_any();
     shared
         .context
         .reset_backoff(&namespace, &backoff_key(&name));
-    Ok(next)
+    Ok(action)
 }
 
 async fn reconcile_backup(
@@ -123,54 +128,36 @@ async fn reconcile_backup(
     if backup.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
+
     let context = &shared.context;
-    let status = backup.status.clone().unwrap_or_default();
-    if status.phase == Some(BackupPhase::Completed) {
-        return expire(context, backup, &status).await;
+    let old_status = backup.status.clone().unwrap_or_default();
+    if old_status.phase == Some(BackupPhase::Completed) {
+        return expire(context, backup, &old_status).await;
     }
+
     let namespace = backup.namespace().unwrap_or_default();
     let clusters: Api<DeserializeGuard<RocketCluster>> =
         Api::namespaced(context.client.clone(), &namespace);
     let name = &backup.spec.cluster_ref.name;
-    let cluster = clusters.get_opt(name).await;
-    let cluster = cluster.during(|| format!("read the RocketCluster {name}"))?;
-    #[expect(clippy::result_large_err)] // the closure only takes the field
-    let targets = match cluster.map(|cluster| cluster.0) {
-        Some(Err(_)) => Err(format!(
-            "this operator cannot read the RocketCluster {name}"
-        )),
-        cluster => backups::targets(backup, cluster.and_then(Result::ok).as_ref()),
-    };
-    let targets = match targets {
+    let cluster = clusters
+        .get_opt(name)
+        .await
+        .during(|| format!("read the RocketCluster {name}"))?;
+    let targets = match find_targets(backup, cluster) {
         Ok(targets) => targets,
-        Err(why) => {
-            write_status(
-                context,
-                backup,
-                &backups::pending_status(backup, &why, &now()),
-            )
-            .await?;
+        Err(reason) => {
+            let status = backups::pending_status(backup, &reason, &now());
+            write_status(context, backup, &status).await?;
             return Ok(Action::requeue(BLOCKED_REQUEUE_INTERVAL));
         }
     };
-    let responses = futures::stream::iter(targets).map(|target| async {
-        // A group that is saved stays saved if it has another master now.
-        let done = status.broker_groups.iter().find(|g| g.name == target.group);
-        if let Some(done) = done {
-            let pod = Some(done.pod.clone());
-            let time = done.time.0.as_millisecond();
-            let bytes = done.size_bytes;
-            return Ok((
-                BackupSourcePod { pod, ..target },
-                BackupProgress::Done { time, bytes },
-            ));
-        }
-        let response = request_backup(shared, backup, &namespace, &target).await?;
-        Ok::<_, Error>((target, response))
-    });
-    let responses: Vec<_> = responses.buffered(IN_FLIGHT).collect().await;
-    let responses = responses.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let status = backups::status_from_progress(backup, &responses, &now());
+
+    let polls = futures::stream::iter(targets)
+        .map(|target| poll_group(shared, backup, &namespace, &old_status, target));
+    let results: Vec<_> = polls.buffered(IN_FLIGHT).collect().await;
+    let progress = results.into_iter().collect::<Result<Vec<_>, _>>()?;
+
+    let status = backups::status_from_progress(backup, &progress, &now());
     write_status(context, backup, &status).await?;
     Ok(match status.phase {
         Some(BackupPhase::Completed) => requeue_action(&status),
@@ -178,6 +165,47 @@ async fn reconcile_backup(
     })
 }
 
+/// Returns the pod to back up for each broker group, or the reason why the backup has to wait.
+fn find_targets(
+    backup: &RocketBackup,
+    cluster: Option<DeserializeGuard<RocketCluster>>,
+) -> Result<Vec<BackupSourcePod>, String> {
+    let name = &backup.spec.cluster_ref.name;
+    match cluster {
+        Some(DeserializeGuard(Ok(cluster))) => backups::targets(backup, Some(&cluster)),
+        Some(DeserializeGuard(Err(_))) => Err(format!(
+            "this operator cannot read the RocketCluster {name}"
+        )),
+        None => backups::targets(backup, None),
+    }
+}
+
+/// Returns the progress of one broker group, with the pod that saves its store.
+async fn poll_group(
+    shared: &BackupReconcileContext,
+    backup: &RocketBackup,
+    namespace: &str,
+    status: &RocketBackupStatus,
+    target: BackupSourcePod,
+) -> Result<(BackupSourcePod, BackupProgress), Error> {
+    // A group that has been saved stays saved, even if it has another master now.
+    if let Some(saved_group) = status.broker_groups.iter().find(|g| g.name == target.group) {
+        let source = BackupSourcePod {
+            pod: Some(saved_group.pod.clone()),
+            ..target
+        };
+        let progress = BackupProgress::Done {
+            time: saved_group.time.0.as_millisecond(),
+            bytes: saved_group.size_bytes,
+        };
+        return Ok((source, progress));
+    }
+
+    let progress = request_backup(shared, backup, namespace, &target).await?;
+    Ok((target, progress))
+}
+
+/// Asks the sidecar of `target` to make the backup, and returns its progress.
 async fn request_backup(
     shared: &BackupReconcileContext,
     backup: &RocketBackup,
@@ -187,17 +215,21 @@ async fn request_backup(
     let Some(name) = &target.pod else {
         return Ok(BackupProgress::Waits(None));
     };
+
     let pods: Api<Pod> = Api::namespaced(shared.context.client.clone(), namespace);
-    let pod = pods.get_opt(name).await;
-    let pod = pod.during(|| format!("read the pod {name}"))?;
+    let pod = pods
+        .get_opt(name)
+        .await
+        .during(|| format!("read the pod {name}"))?;
     let Some(ip) = pod.and_then(|pod| pod.status?.pod_ip) else {
         return Ok(BackupProgress::Waits(Some(
-            "the pod does not run".to_owned(),
+            "the pod is not running".to_owned(),
         )));
     };
-    let wish = BackupAgentRequest {
+
+    let request = BackupAgentRequest {
         name: backup.name_any(),
-        // Another object with the same name is another backup.
+        // The UID distinguishes this backup from earlier objects with the same name.
         id: backup.uid().unwrap_or_default(),
         keep_seconds: backups::keep_seconds(backup),
         secret: shared
@@ -207,29 +239,30 @@ async fn request_backup(
     };
     let response = shared
         .agents
-        .request_backup(&host_port(&ip, BACKUP_PORT), &wish)
+        .request_backup(&host_port(&ip, BACKUP_PORT), &request)
         .await;
     Ok(response.unwrap_or_else(|why| BackupProgress::Waits(Some(why.to_string()))))
 }
 
-/// Deletes the object when the brokers no longer keep its data.
+/// Deletes the RocketBackup once the brokers no longer keep its data.
 async fn expire(
     context: &ReconcileContext,
     backup: &RocketBackup,
     status: &RocketBackupStatus,
 ) -> Result<Action, Error> {
-    let expired = status.expires_at.as_ref().is_some_and(|at| at.0 <= now().0);
-    if !expired {
+    let is_expired = status.expires_at.as_ref().is_some_and(|at| at.0 <= now().0);
+    if !is_expired {
         return Ok(requeue_action(status));
     }
+
     let namespace = backup.namespace().unwrap_or_default();
     let name = backup.name_any();
     let api: Api<RocketBackup> = Api::namespaced(context.client.clone(), &namespace);
-    let this = DeleteParams::default().preconditions(Preconditions {
+    let delete_params = DeleteParams::default().preconditions(Preconditions {
         uid: backup.uid(),
         resource_version: None,
     });
-    match api.delete(&name, &this).await {
+    match api.delete(&name, &delete_params).await {
         Err(error) if !is_not_found(&error) => {
             Err(error).during(|| format!("delete the expired RocketBackup {name}"))
         }
@@ -237,13 +270,14 @@ async fn expire(
     }
 }
 
+/// Schedules the next reconcile of a completed backup for just after it expires.
 fn requeue_action(status: &RocketBackupStatus) -> Action {
-    let Some(at) = &status.expires_at else {
+    let Some(expires_at) = &status.expires_at else {
         return Action::await_change();
     };
-    let rest = at.0.as_second() - now().0.as_second();
-    let rest = Duration::from_secs(u64::try_from(rest).unwrap_or(0) + 1);
-    Action::requeue(rest.min(MAX_REQUEUE_INTERVAL))
+    let seconds_left = expires_at.0.as_second() - now().0.as_second();
+    let delay = Duration::from_secs(u64::try_from(seconds_left).unwrap_or(0) + 1);
+    Action::requeue(delay.min(MAX_REQUEUE_INTERVAL))
 }
 
 async fn write_status(
@@ -256,8 +290,9 @@ async fn write_status(
     }
     let namespace = backup.namespace().unwrap_or_default();
     let name = backup.name_any();
-    let written = patch::<RocketBackup>(context, &namespace, &name, status);
-    written.await.map(drop)
+    patch::<RocketBackup>(context, &namespace, &name, status)
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::fixtures::FakeKube;
 
-/// Sidecars by address, with the wishes that each has got.
+/// Fake backup sidecars by address, with the requests that each has received.
 #[derive(Default)]
 struct FakeBackupAgents {
     asked: Mutex<BTreeMap<String, Vec<BackupAgentRequest>>>,
@@ -110,7 +110,7 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
         (&status["phase"], &status["sizeBytes"]),
         (&json!("Completed"), &json!(2 << 20))
     );
-    // A group that was ready is not asked again.
+    // A group whose backup was ready is not asked again.
     let asked = memory.asked.lock().unwrap().clone();
     assert_eq!(
         (asked["10.0.0.0:10914"].len(), asked["10.0.0.1:10914"].len()),

@@ -19,12 +19,13 @@ use crate::controller::snapshot_cache::MAX_AGE;
 use crate::controller::status::now;
 use crate::error::Error;
 
-/// When the certificate in a Secret expires, in seconds since 1970.
+/// When the certificate in a Secret expires, in seconds since the Unix epoch.
 fn expires(secret: &SecretData) -> Option<i64> {
     tls::expires(secret.get(CERTIFICATE)?)
 }
 
-/// Whether the certificate in a Secret can stay: it is not near its end, and its CA still signs.
+/// Whether the certificate in a Secret can be kept: it is not about to expire, and it was issued by
+/// the CA that currently signs.
 pub(in crate::controller) fn is_current(ca: &SecretData, secret: &SecretData, now: i64) -> bool {
     authority::is_issuer(ca, secret)
         && expires(secret).is_some_and(|expires| !security::needs_renewal(expires, now))
@@ -33,58 +34,67 @@ pub(in crate::controller) fn is_current(ca: &SecretData, secret: &SecretData, no
 impl SecretReconciler<'_> {
     fn ca_renewal(&self) -> RenewalSpec {
         let security = self.cluster.spec.security.as_ref();
-        let asked = security.and_then(|security| security.ca_renewal);
-        asked.unwrap_or_default()
+        security
+            .and_then(|security| security.ca_renewal)
+            .unwrap_or_default()
     }
 
-    /// The content of the servers' Secret `name`, which follows that of the CA.
+    /// Creates or updates the servers' TLS Secret `name` to match the CA's Secret, and returns its
+    /// content. Returns `None` if the cluster is paused and either Secret does not exist.
     pub(super) async fn own_certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
         let cluster = &self.validated.name;
-        let seconds = now().0.as_second();
-        let failed = |error: rcgen::Error| unusable(name, &error);
-        let of_ca = names::ca_secret(cluster);
-        let make = || authority::generate(cluster, self.ca_renewal(), seconds).map_err(failed);
-        let Some(mut ca) = self.ensure(&of_ca, TLS, make).await? else {
+        let now_seconds = now().0.as_second();
+        let to_error = |error: rcgen::Error| unusable(name, &error);
+
+        let ca_secret = names::ca_secret(cluster);
+        let generate =
+            || authority::generate(cluster, self.ca_renewal(), now_seconds).map_err(to_error);
+        let Some(mut ca) = self.ensure(&ca_secret, TLS, generate).await? else {
             return Ok(None);
         };
         let issue = |ca: &SecretData| {
-            security::issue_certificate(self.validated, ca, seconds).map_err(failed)
+            security::issue_certificate(self.validated, ca, now_seconds).map_err(to_error)
         };
-        // With the old CA's key and the certificate both lost, the renewal cannot wait.
+
+        // If both the old CA's key and the servers' certificate are lost, the renewal cannot wait.
         if !authority::can_sign(&ca)
             && !self.validated.paused
             && read(&self.api, name).await?.is_none()
         {
             let step = CaRenewalStep::SignWithNew;
             ca = step
-                .apply(cluster, &ca, self.ca_renewal(), seconds)
-                .map_err(failed)?;
-            self.change(&of_ca, &ca).await?;
+                .apply(cluster, &ca, self.ca_renewal(), now_seconds)
+                .map_err(to_error)?;
+            self.change(&ca_secret, &ca).await?;
             self.report(step).await;
         }
-        let Some(found) = self.ensure(name, TLS, || issue(&ca)).await? else {
+
+        let Some(current) = self.ensure(name, TLS, || issue(&ca)).await? else {
             return Ok(None);
         };
         if self.validated.paused || !self.is_ours(name).await? {
-            return Ok(Some(found));
+            return Ok(Some(current));
         }
-        if let Some(adopted) = authority::adopt(&ca, &found, seconds) {
-            self.change(&of_ca, &adopted).await?;
+
+        if let Some(adopted) = authority::adopt(&ca, &current, now_seconds) {
+            self.change(&ca_secret, &adopted).await?;
             self.report(CaRenewalStep::TrustNew).await;
             ca = adopted;
         }
-        let mut wanted = found.clone();
-        let can_stay =
-            is_current(&ca, &found, seconds) && security::covers_listeners(self.validated, &found);
-        if authority::can_sign(&ca) && !can_stay {
-            wanted.extend(issue(&ca)?);
+
+        let mut desired = current.clone();
+        let can_keep_certificate = is_current(&ca, &current, now_seconds)
+            && security::covers_listeners(self.validated, &current);
+        if authority::can_sign(&ca) && !can_keep_certificate {
+            desired.extend(issue(&ca)?);
         }
-        wanted.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(&ca));
-        if wanted != found {
-            self.change(name, &wanted).await?;
+        desired.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(&ca));
+
+        if desired != current {
+            self.change(name, &desired).await?;
             self.has_changed_certificate.store(true, Ordering::Relaxed);
         }
-        Ok(Some(wanted))
+        Ok(Some(desired))
     }
 
     /// Takes the next step of a renewal if it is due, and if all servers are ready for it.
@@ -96,39 +106,50 @@ impl SecretReconciler<'_> {
         let namespace = &self.validated.namespace;
         let cluster = &self.validated.name;
         let name = names::tls_secret(cluster);
-        let of_ca = names::ca_secret(cluster);
-        // Other changes of TLS come first.
+        let ca_secret = names::ca_secret(cluster);
+
+        // Other changes of the TLS settings have to finish first.
         let is_settled = effective_security(self.validated, observed)
             .tls
             .is_some_and(|tls| tls.secret == name && tls.checks && tls.extra_ca.is_none());
         if !is_settled || self.validated.paused {
             return Ok(());
         }
-        let Some(ca) = read(&self.api, &of_ca).await? else {
+
+        let Some(ca) = read(&self.api, &ca_secret).await? else {
             return Ok(());
         };
         let spec = self.ca_renewal();
-        let seconds = now().0.as_second();
-        let (step, due) = CaRenewalStep::next(&ca, expires(&ca).unwrap_or(0), spec);
-        let wait = u64::try_from(due - seconds).unwrap_or(0);
-        if wait > MAX_AGE.as_secs() || !self.is_ours(&name).await? {
+        let now_seconds = now().0.as_second();
+        let (step, due_at) = CaRenewalStep::next(&ca, expires(&ca).unwrap_or(0), spec);
+        let wait_seconds = u64::try_from(due_at - now_seconds).unwrap_or(0);
+        if wait_seconds > MAX_AGE.as_secs() || !self.is_ours(&name).await? {
             return Ok(());
         }
-        // No watch reports that a step is due, so the next reconcile has to come here again.
+
+        // No watch reports that a step is due, so the next reconcile must not use the cached
+        // snapshot.
         self.context.snapshots.invalidate(namespace, cluster);
-        // After a failed write, the servers' Secret has only just caught up with the last step.
-        if wait > 0 || self.has_changed_certificate.load(Ordering::Relaxed) {
+
+        // If the servers' Secret has just changed, an earlier write had failed, and the Secret has
+        // only now caught up with the last step.
+        if wait_seconds > 0 || self.has_changed_certificate.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let failed = |error: rcgen::Error| unusable(&of_ca, &error);
-        let renewed = step.apply(cluster, &ca, spec, seconds).map_err(failed)?;
-        let trial = security::issue_certificate(self.validated, &renewed, seconds);
+
+        // Take the step only if all servers already accept a certificate from its result.
+        let to_error = |error: rcgen::Error| unusable(&ca_secret, &error);
+        let renewed = step
+            .apply(cluster, &ca, spec, now_seconds)
+            .map_err(to_error)?;
+        let trial_certificate =
+            security::issue_certificate(self.validated, &renewed, now_seconds).map_err(to_error)?;
         let trial = OperatorClientCredentials {
             user: identity.user.clone(),
-            tls: Some(pem_bundle(trial.map_err(failed)?)),
+            tls: Some(pem_bundle(trial_certificate)),
         };
         if let Some(pod) = self.unreachable_pod(&trial, observed).await? {
-            let step = match step {
+            let action = match step {
                 CaRenewalStep::TrustNew => "trust the new CA",
                 CaRenewalStep::SignWithNew => "sign with the new CA",
                 CaRenewalStep::DropOld => "drop the old CA",
@@ -136,37 +157,45 @@ impl SecretReconciler<'_> {
             tracing::info!(
                 namespace,
                 cluster,
-                "the renewal of the CA waits for {pod} before it can {step}"
+                "the renewal of the CA waits for {pod} before it can {action}"
             );
             return Ok(());
         }
-        self.change(&of_ca, &renewed).await?;
+
+        self.change(&ca_secret, &renewed).await?;
         self.report(step).await;
         self.own_certificate(&name).await.map(drop)
     }
 
-    /// A ready server that cannot be reached with these certificates. The kubelet hands a changed
-    /// Secret to its pods only after a while.
+    /// Returns a ready pod whose server cannot be reached with the `trial` credentials. The kubelet
+    /// takes a while to deliver a changed Secret to its pods.
     async fn unreachable_pod(
         &self,
         trial: &OperatorClientCredentials,
         observed: &ObservedCluster,
     ) -> Result<Option<String>, Error> {
-        let of_ca = names::ca_secret(&self.validated.name);
-        let client = connect(trial).map_err(|error| unusable(&of_ca, &error))?;
+        let ca_secret = names::ca_secret(&self.validated.name);
+        let client = connect(trial).map_err(|error| unusable(&ca_secret, &error))?;
         let servers = self.context.admin.with_client(&client);
-        let mut seen = observed.clone();
-        operator_executor::observe(&*servers, self.validated, &mut seen).await;
-        let mut pods = seen.pods.into_iter();
-        let silent = pods.find(|pod| pod.ready && !pod.terminating && pod.server.is_none());
-        Ok(silent.map(|pod| pod.name))
+
+        let mut trial_observation = observed.clone();
+        operator_executor::observe(&*servers, self.validated, &mut trial_observation).await;
+        let mut pods = trial_observation.pods.into_iter();
+        let unreachable = pods.find(|pod| pod.ready && !pod.terminating && pod.server.is_none());
+        Ok(unreachable.map(|pod| pod.name))
     }
 
+    /// Publishes an event about a renewal step that was taken.
     async fn report(&self, step: CaRenewalStep) {
-        let about = reference(self.cluster);
-        let kind = EventType::Normal;
+        let cluster_ref = reference(self.cluster);
         self.context
-            .record_event(&about, kind, "CaRenewal", "Renew", step.describe())
+            .record_event(
+                &cluster_ref,
+                EventType::Normal,
+                "CaRenewal",
+                "Renew",
+                step.describe(),
+            )
             .await;
     }
 }

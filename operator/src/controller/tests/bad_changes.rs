@@ -63,7 +63,7 @@ async fn a_key_that_ends_the_start_is_tried_once_for_each_generation() {
             json!({"endsTheStart": true, "fileReservedTime": hours}),
         );
         fake.user_applies("demo", spec.clone());
-        // Each reconcile is that of a new process.
+        // Each reconcile runs in a new operator process.
         for _ in 0..14 {
             reconcile_times(&fake, &fake.context(), 1).await;
         }
@@ -134,7 +134,7 @@ async fn a_group_that_stops_taking_sends_holds_the_roll_unless_it_took_none_befo
         message.contains("demo-broker-0-0 no longer passes the send check"),
         "{message}"
     );
-    // Other settings are tried in the group that fails, and nowhere else.
+    // A new setting is tried only in the failing group.
     fake.user_applies("demo", spec(json!({"refusesSends": 2})));
     reconcile_times(&fake, &context, 10).await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0"; 2]);

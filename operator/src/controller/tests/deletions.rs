@@ -6,7 +6,8 @@ use super::*;
 
 const CLAIMS: &str = "persistentvolumeclaims";
 const RESTART: &str = "rocketcluster.io/restart";
-/// Reconciles after which a change of these small clusters would have reached every pod.
+/// The number of reconciles after which a change to these small clusters would have reached every
+/// pod.
 const ROUNDS: usize = 16;
 
 /// One name server and one group, with the fields of these merge patches.
@@ -36,7 +37,7 @@ fn volumes_of(fake: &FakeKube, group: i32) -> BTreeSet<String> {
     fake.state().volumes_of(&format!("demo-broker-{group}"))
 }
 
-/// Follows the commands in `Degraded` for one claim. Returns whether there are any.
+/// Runs the commands that the `Degraded` message gives for one claim. Returns whether it has any.
 pub(super) fn save_volume(fake: &FakeKube, message: &str) -> bool {
     let word_after = |text: &str| message.split_once(text)?.1.split([' ', '`']).next();
     let Some(volume) = word_after("`kubectl patch pv ") else {
@@ -47,8 +48,9 @@ pub(super) fn save_volume(fake: &FakeKube, message: &str) -> bool {
     true
 }
 
-/// Deletes the claims of these pods, and then makes a change that would end one of them. They stay
-/// until a person has saved their volumes, and then the change is carried out.
+/// Deletes the claims of these pods, and then makes a change that would terminate one of the pods.
+/// The pods must stay until an administrator has saved their volumes, and only then is the change
+/// applied.
 async fn stay_until_saved(spec: Value, pods: &[&str], change: impl Fn(&FakeKube)) {
     let (fake, context) = running(spec.clone()).await;
     let pods = Vec::from_iter(pods.iter().map(|pod| format!("demo-{pod}")));
@@ -178,7 +180,7 @@ async fn the_slave_of_a_master_whose_claim_is_deleted_keeps_its_volume() {
         if has_stateful_set {
             reconcile_times(&fake, &context, 3).await;
         } else {
-            // The operator has died while it made the StatefulSet again.
+            // The operator crashed while it was recreating the StatefulSet.
             fake.state().orphan_dependents("demo-broker-0");
             fake.remove("statefulsets", "demo-broker-0");
         }
@@ -196,7 +198,7 @@ async fn replicas_that_are_needed_stay_when_their_stateful_set_is_made_again() {
     };
     let (fake, context) = running(spec("2m-2s-async", &[&replicas(3)])).await;
     let size = || fake.get("statefulsets", "demo-broker-0").unwrap()["spec"]["replicas"].take();
-    // The slave that stays is behind, so the other one has the only complete copy.
+    // The remaining slave lags, so the other slave has the only complete copy.
     fake.state()
         .lag
         .insert("demo-broker-0-1".to_owned(), 1 << 40);
@@ -219,7 +221,7 @@ async fn a_pod_that_keeps_a_claim_holds_no_other_group_back() {
     fake.user_applies("demo", spec("multi-master", &[&two, &needs_restart()]));
     reconcile_times(&fake, &context, ROUNDS).await;
     assert_eq!(restarts(&fake), ["demo-broker-1-0"]);
-    // The user gives the volume up.
+    // The user abandons the volume.
     fake.remove("pods", "demo-broker-0-0");
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
@@ -246,7 +248,7 @@ async fn a_copy_whose_claim_is_deleted_restarts_when_all_others_have_every_messa
     }
 }
 
-/// Two masters or one, with these policies.
+/// A spec with one or two masters and these volume retention policies.
 fn scaled(groups: i32, when_scaled: &str, when_deleted: &str) -> Value {
     let storage = json!({"whenScaled": when_scaled, "whenDeleted": when_deleted});
     spec(
@@ -255,7 +257,7 @@ fn scaled(groups: i32, when_scaled: &str, when_deleted: &str) -> Value {
     )
 }
 
-/// `kubectl delete rocket demo`
+/// Simulates `kubectl delete rocket demo`.
 fn delete_cluster(fake: &FakeKube) {
     fake.remove("rocketclusters", "demo");
     fake.state().collect_garbage();
@@ -284,7 +286,8 @@ async fn a_scale_in_goes_on_with_its_unread_messages_when_the_cluster_is_applied
 
         fake.user_applies("demo", one.clone());
         if rounds == 0 {
-            // It was open, and closes only when its master has told that it has no ordered topics.
+            // The group was open, and is closed only after its master has reported that it has no
+            // ordered topics.
             reconcile_times(&fake, &context, 3).await;
         }
         for _ in 0..8 {
@@ -312,7 +315,7 @@ async fn the_kept_volumes_of_a_removed_group_do_not_bring_it_back() {
     reconcile_times(&fake, &context, 1).await;
     assert_eq!(fake.get("statefulsets", "demo-broker-1"), None);
 
-    // Once the group is added again, its volumes count again.
+    // Once the group is added again, its volumes are taken into account again.
     fake.user_applies("demo", scaled(2, "Retain", "Retain"));
     converge(&fake, &context, "demo").await;
     delete_cluster(&fake);

@@ -86,7 +86,7 @@ async fn failover_is_turned_on_and_off_group_by_group() {
         ]
     );
     assert_eq!(fake.normalized_objects(), before);
-    // The old in-sync sets must not count.
+    // The in-sync sets from the earlier failover period must be ignored.
     change(&fake, &context, spec(2, json!({}))).await;
     assert_eq!(group_status(&fake)["lastElection"]["reason"], "Created");
 }

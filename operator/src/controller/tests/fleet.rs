@@ -6,7 +6,7 @@ use super::*;
 async fn an_idle_cluster_is_neither_read_nor_written() {
     let (fake, context) = running(multi_master()).await;
     context.snapshots.watch_started();
-    // The first look remembers what it reads.
+    // The first reconcile caches what it reads.
     reconcile_once(&fake, &context, "demo").await.unwrap();
     let calls = |fake: &FakeKube| {
         let state = fake.state();
@@ -19,7 +19,7 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     }
     assert_eq!(calls(&fake), before);
 
-    // A watch reports a change, and it is put back.
+    // A watch reports a change, which the operator reverts.
     let service = fake.get("services", "demo-namesrv").unwrap();
     fake.edit("services", "demo-namesrv", |o| {
         o["spec"]["ports"][0]["port"] = json!(1)
@@ -29,7 +29,7 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     let now = fake.get("services", "demo-namesrv").unwrap();
     assert_eq!(now["spec"], service["spec"]);
 
-    // While it only waits for a server, it is not read either.
+    // The cluster is not read either while the operator only waits for a server.
     context.snapshots.invalidate("shop", "demo");
     reconcile_once(&fake, &context, "demo").await.unwrap();
     let before = fake.state().reads;
@@ -37,7 +37,7 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(fake.state().reads, before);
     assert_eq!(condition(&fake, "demo", "Ready").0, "False");
-    // Nothing is changed from memory: a change of the spec leads to a new read.
+    // No change is based on cached data: a change of the spec causes a new read.
     fake.user_applies(
         "demo",
         json!({"mode": "multi-master", "image": {"tag": "2.0"}}),
@@ -46,8 +46,9 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     assert!(fake.state().reads > before);
 }
 
-/// In an hour without changes, a cluster's objects are read a few times. All other looks cost
-/// nothing, as the test above shows, so they are left out here. `CLUSTERS=500` tests as many.
+/// In an hour without changes, a cluster's objects are read only a few times. All other reconciles
+/// are omitted here, because `an_idle_cluster_is_neither_read_nor_written` shows that they cost
+/// nothing. `CLUSTERS=500` tests 500 clusters.
 #[tokio::test(start_paused = true)]
 async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
     let clusters: u32 = std::env::var("CLUSTERS")
@@ -135,7 +136,7 @@ async fn clusters_that_cannot_be_reached_delay_no_other() {
     assert!(lost.iter().all(Result::is_ok));
     assert!(took < Duration::from_secs(1), "{took:?}");
 
-    // They do not wait for each other either.
+    // The unreachable clusters do not wait for each other either.
     assert!(
         begun.elapsed() < Duration::from_secs(10),
         "{:?}",

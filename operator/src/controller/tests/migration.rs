@@ -21,7 +21,7 @@ async fn following() -> FakeKube {
     fake
 }
 
-/// A key of the running process of a pod.
+/// The value of a config key in the running process of a pod.
 fn value(fake: &FakeKube, pod: &str, key: &str) -> String {
     fake.state().values[&format!("demo-broker-{pod}")][key].clone()
 }
@@ -37,11 +37,11 @@ fn first_row(fake: &FakeKube) -> Value {
     fake.get("rocketclusters", "demo").unwrap()["status"]["migration"][0].clone()
 }
 
-/// Reconciles with a new operator each time. No group may have two masters, and one must take
-/// messages.
+/// Reconciles with a new operator process each time. No group may have two masters, and at least
+/// one must accept messages.
 async fn rounds(fake: &FakeKube, count: usize) {
     for _ in 0..count {
-        // A crash is an error.
+        // A simulated crash appears as an error, so ignore the result.
         let _ = reconcile_once(fake, &fake.context(), "demo").await;
         fake.tick();
         let mut open = 0;
@@ -217,7 +217,8 @@ fn delete_oldest_file(fake: &FakeKube, pod: &str) {
     fake.state().log_starts.insert(pod.to_owned(), SECOND_FILE);
 }
 
-/// The first group copies from an open master, and `Degraded` says why it does not take over.
+/// Asserts that the first group still replicates from a writable master, and that `Degraded` says
+/// why it does not take over.
 fn assert_incomplete(fake: &FakeKube, remedy: &str) {
     assert_eq!(first_row(fake)["step"], "Copying");
     assert_eq!(source_keys(fake, "broker-a"), "0 SYNC_MASTER 6");

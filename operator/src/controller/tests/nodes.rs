@@ -22,7 +22,7 @@ async fn two_drains_at_once_leave_a_group_that_takes_sends() {
         (multi_master(), &["0-0", "1-0"][..], 1),
         (with_slaves("2m-2s-sync"), &["0-0", "1-1", "0-1"], 1),
         (failover("Required"), &["0-1", "1-1"], 1),
-        // These groups take sends without one of their brokers.
+        // These groups accept messages even without one of their brokers.
         (failover("Preferred"), &["0-1", "1-1", "0-0"], 2),
         (dledger(json!({"groups": 2})), &["0-1", "1-1", "1-2"], 2),
         (
@@ -81,7 +81,7 @@ async fn a_broker_that_is_given_up_does_not_use_the_budget_of_other_groups() {
     assert!(fake.evict("demo-broker-0-0") && !fake.evict("demo-broker-1-0"));
 }
 
-/// Runs the `kubectl annotate pod` of a message.
+/// Runs the `kubectl annotate pod` command that a status message suggests.
 fn apply_remedy(fake: &FakeKube, message: &str) {
     let (_, command) = message.split_once("`kubectl annotate pod ").unwrap();
     let (arguments, _) = command.split_once(" --overwrite`").unwrap();
@@ -117,7 +117,7 @@ async fn one_command_heals_broker_and_name_server_of_a_lost_node() {
         kept.remove(&format!("data-{broker}"));
         fake.lose_node_of(&[broker, "demo-namesrv-1"]);
 
-        // A change that waits for the lost pods does not keep them waiting in turn.
+        // A change that waits for the lost pods must not block their repair.
         let mut changed = spec.clone();
         changed["broker"]["config"]["flushDiskType"] = json!("SYNC_FLUSH");
         fake.user_applies("demo", changed);
@@ -152,8 +152,8 @@ async fn an_accepted_loss_does_not_count_for_a_broker_that_runs() {
     assert_eq!(claims(&fake), before);
 }
 
-/// Gives the pods of a `2m-2s-sync` cluster these nodes, brokers first, and lets a new operator
-/// look.
+/// Assigns the pods of a `2m-2s-sync` cluster to these nodes, brokers first, and reconciles with a
+/// new operator process.
 async fn place(fake: &FakeKube, nodes: [&str; 6]) {
     for (pod, node) in fake.names("pods").iter().zip(nodes) {
         fake.edit("pods", pod, |pod| pod["spec"]["nodeName"] = json!(node));

@@ -1,4 +1,4 @@
-//! What others delete or refuse costs no more than it must.
+//! When others delete or reject objects, the operator limits the damage.
 
 use super::*;
 
@@ -38,7 +38,7 @@ async fn a_node_port_that_is_taken_holds_nothing_else_back() {
     assert_eq!(reason, "ObjectRefused");
     assert!(message.contains("firstPort in spec.listeners"), "{message}");
 
-    // Clients outside are not sent to the owner of the port.
+    // External clients must not be sent to the Service that owns the port.
     let brokers = fake.get("rocketclusters", "demo").unwrap()["status"]["brokers"].take();
     assert!(
         brokers[0]["listenerAddresses"].is_null() && brokers[1]["listenerAddresses"].is_object()
@@ -221,7 +221,7 @@ async fn a_cluster_whose_masters_are_all_fenced_is_not_ready() {
 #[tokio::test]
 async fn a_refused_label_of_a_claim_is_reported_and_stops_nothing() {
     let (fake, context) = running(json!({"mode": "single-master"})).await;
-    // With this, every patch of a claim is refused.
+    // This makes every patch of a claim fail.
     fake.state().no_growth = true;
     let spec = json!({"mode": "single-master", "labels": {"team": "shop"}});
     fake.user_applies("demo", spec);

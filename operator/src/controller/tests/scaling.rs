@@ -1,4 +1,4 @@
-//! Broker groups come and go.
+//! Adding and removing broker groups.
 
 use operator_core::plan::scaling::{BrokerMetadataInventory, TopicSummary};
 use protocol::body::{UnreadByGroup, UnreadMessages};
@@ -142,7 +142,7 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
         assert_eq!((truth.as_str(), reason.as_str()), ("True", "ScalingIn"));
         assert_eq!(
             message,
-            "broker-2 takes no new messages and will be removed when the rest is read; waiting: consumers are reading (billing)"
+            "broker-2 takes no new messages and will be removed when its remaining messages are consumed; waiting: consumers are reading (billing)"
         );
 
         let row = fake.get("rocketclusters", "demo").unwrap()["status"]["scaleIn"].clone();
@@ -151,7 +151,7 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
             (&json!("broker-2"), &json!("Draining"), &json!(1300))
         );
 
-        // The user changes their mind, and then again.
+        // The user reverts the scale-in, and then requests it again.
         fake.user_applies("demo", with_groups(mode, 3));
         converge(&fake, &context, "demo").await;
         assert_eq!(permission(&fake, "demo-broker-2-0"), "6");
@@ -265,7 +265,7 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
     backdate_absence(&fake, last);
     reconcile_once(&fake, &context, "demo").await.unwrap();
 
-    // For the user this is scaling, so the volumes stay.
+    // To the user this is a scale-in, so the volumes are retained.
     let set = fake.get("statefulsets", last).unwrap();
     let policy = &set["spec"]["persistentVolumeClaimRetentionPolicy"];
     assert_eq!(policy["whenDeleted"], "Retain");
@@ -275,7 +275,7 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
 }
 
-/// Makes the recorded absence of a group's master a long one.
+/// Moves the recorded start of a master's absence far into the past.
 fn backdate_absence(fake: &FakeKube, stateful_set: &str) {
     fake.edit("statefulsets", stateful_set, |set| {
         let mut record = record_of(set);

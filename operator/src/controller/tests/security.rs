@@ -62,7 +62,7 @@ async fn passwords_and_keys_are_made_once_and_are_only_in_secrets() {
         }
     }
 
-    // Neither a lost status nor a new process changes them.
+    // Neither a lost status nor a new operator process changes the Secrets.
     fake.edit("rocketclusters", "demo", |o| {
         o["status"] = operator_core::api::initial_status();
     });
@@ -152,7 +152,7 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
     assert_eq!((state.worst, state.violations.len()), (1, 0));
     for ((plural, _, name), pod) in &state.objects {
         if plural == "pods" {
-            // Nobody knows the old one any more.
+            // The old password is no longer known, so no pod may refer to its Secret.
             let text = pod["spec"]["containers"][0].to_string();
             assert!(!text.contains("-internal\""), "{name}: {text}");
         }
@@ -197,7 +197,7 @@ fn enforcing(secret: Option<&str>) -> Value {
     secure(&json!({"requireClientCertificates": true, "secretRef": secret}))
 }
 
-/// A TLS Secret with an authority of its own, as the operator makes it for another cluster.
+/// A TLS Secret with its own CA, as the operator creates it for another cluster.
 pub(super) async fn tls_secret(name: &str) -> Value {
     let (other, _) = running(json!({"mode": "single-master", "security": {"tls": {}}})).await;
     let data = other.get("secrets", "demo-rocketmq-tls").unwrap()["data"].take();
@@ -400,7 +400,7 @@ async fn a_missing_permission_for_secrets_stalls_this_generation_and_names_the_r
     let (fake, context) = running(json!({"mode": "2m-2s-async"})).await;
     fake.state().forbidden.insert("secrets");
     fake.user_applies("demo", secure(&json!({})));
-    // This one writes the default number of groups, which is another generation.
+    // This reconcile writes the default number of groups, which starts a new generation.
     reconcile_once(&fake, &context, "demo").await.unwrap_err();
     for _ in 0..2 {
         reconcile_once(&fake, &context, "demo").await.unwrap_err();
@@ -456,7 +456,7 @@ fn with_node_ports() -> Value {
 
 #[tokio::test]
 async fn a_listener_is_opened_only_when_all_servers_have_the_security_of_the_same_edit() {
-    // Another one is open already.
+    // Another listener is already open.
     let vpn = json!({"name": "vpn", "type": "ClusterIP"});
     let (fake, context) = running(json!({"mode": "single-master", "listeners": [vpn]})).await;
     let mut spec = with_node_ports();

@@ -3,7 +3,7 @@
 //! watch is late, and the rest of Kubernetes acts between two of its calls. Every run must end as
 //! if nothing had happened, and no pod may be restarted out of turn.
 //!
-//! `RUNS=n` makes n runs, `SEED=n` repeats one.
+//! `SIMULATION_SEEDS=from..to` selects other seeds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,12 +13,12 @@ use super::*;
 use crate::fixtures::FakeKubeState;
 use crate::fixtures::chaos::ChaosState;
 
-/// Runs without `RUNS`, as many as take a few seconds without optimisation. CI makes thousands.
-const RUNS: u64 = 10;
-/// Reconciles of a run that are disturbed.
+/// The default seeds, which take a few seconds. The GitHub workflow runs thousands.
+const SEEDS: std::ops::Range<u64> = 0..10;
+/// The number of reconciles in a run that are disturbed.
 const DISTURBED: usize = 20;
 
-/// Groups of a cluster that restarts two masters together.
+/// The number of groups in a cluster that is large enough to restart two masters together.
 const LARGE: i32 = 8;
 
 /// A spec and the cluster that runs with it.
@@ -28,7 +28,7 @@ struct ReferenceCluster {
     end: BTreeMap<String, Value>,
 }
 
-/// Specs that users may change into each other.
+/// Families of specs. A user may change any spec into another of the same family.
 fn families() -> [Vec<Value>; 5] {
     let spec = |mode: &str, groups: i32, replicas: i32, tag: &str, config: Value| {
         json!({"mode": mode, "nameServer": {"replicas": 1}, "image": {"tag": tag},
@@ -135,7 +135,7 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
         let object: RocketClusterParseResult =
             serde_json::from_value(object).map_err(|e| e.to_string())?;
 
-        // An error has its effect in the next reconcile.
+        // Ignore errors, because their effect shows in the next reconcile.
         let _ = reconcile(Arc::new(object), context.clone()).await;
         if let Some(chaos) = fake.state().chaos.as_mut().filter(|chaos| chaos.dead) {
             chaos.dead = false;
@@ -167,8 +167,8 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
     }
 }
 
-/// The user withdraws requests for empty volumes. Only those of name servers, masters and leaders
-/// may be left.
+/// Lets the user withdraw the remaining requests for empty volumes. Only requests for name servers,
+/// masters and leaders may remain.
 fn withdraw_refused(fake: &FakeKube) -> Result<(), String> {
     for pod in fake.names("pods") {
         let mut asked = Value::Null;
@@ -194,11 +194,7 @@ fn withdraw_refused(fake: &FakeKube) -> Result<(), String> {
 
 #[test]
 fn any_run_ends_as_asked_whatever_disturbs_the_operator() {
-    let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
-    let seeds = match number("SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("RUNS").unwrap_or(RUNS),
-    };
+    let seeds = seeds::selected_seeds(SEEDS);
     let runtime = || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -229,10 +225,11 @@ fn any_run_ends_as_asked_whatever_disturbs_the_operator() {
             let mut dice = Rng::new(seed);
             let family = &all[dice.below(all.len())];
             let run = std::panic::AssertUnwindSafe(|| runtime.block_on(one_run(family, &mut dice)));
+            let replay = seeds::replay_assignment(seed);
             match std::panic::catch_unwind(run) {
                 Ok(Ok(())) => {}
-                Ok(Err(problem)) => panic!("SEED={seed} repeats this: {problem}"),
-                Err(_) => panic!("SEED={seed} repeats this panic"),
+                Ok(Err(problem)) => panic!("{replay} repeats this: {problem}"),
+                Err(_) => panic!("{replay} repeats this panic"),
             }
         }
     };

@@ -1,7 +1,7 @@
 //! The topics, consumer groups and users that watches have reported, and which of them have changed
 //! since the last reconcile.
 //!
-//! A watch may be late. So what is missing here proves nothing: see
+//! A watch may lag, so an object that is missing from this cache may still exist: see
 //! [`super::deletion::confirmed`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -16,11 +16,11 @@ use super::KubeMetadataResource;
 use super::pass::MetadataCheckpoint;
 use crate::controller::unreadable::DeserializeGuard;
 
-/// The objects of one kind that name one RocketCluster.
+/// Identifies a *set*: the objects of one kind that refer to one RocketCluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct MetadataSetKey {
     pub(super) kind: MetadataResourceKind,
-    /// That of the cluster. The objects of tenants are in others.
+    /// The cluster's namespace. The objects of tenants are in other namespaces.
     pub(super) namespace: String,
     pub(super) cluster: String,
 }
@@ -33,10 +33,10 @@ type RowKey = (String, (String, String));
 #[derive(Default)]
 struct MetadataSet {
     objects: BTreeMap<RowKey, DesiredMetadata>,
-    /// Names in RocketMQ whose objects have come, changed or gone.
+    /// The RocketMQ names whose objects were created, changed or deleted since the last pass.
     changed: BTreeSet<String>,
     checkpoint: Option<MetadataCheckpoint>,
-    /// The checkpoint does not count, also if a pass that is running stores it later.
+    /// Whether to ignore the checkpoint, even one that a running pass stores later.
     needs_full_pass: bool,
 }
 
@@ -55,39 +55,43 @@ impl MetadataIndex {
     }
 
     fn is_loading(&self, kind: MetadataResourceKind, namespace: &str) -> bool {
-        let of = |namespace| self.watches.get(&(kind, namespace)).copied();
-        of(None).or_else(|| of(Some(namespace.to_owned()))) == Some(false)
+        let is_listed = |scope| self.watches.get(&(kind, scope)).copied();
+        is_listed(None).or_else(|| is_listed(Some(namespace.to_owned()))) == Some(false)
     }
 
-    /// Stores or removes an object. Returns the sets that have changed.
+    /// Stores an object, or removes it if `new` is `None`. Returns the sets that have changed.
     fn put(
         &mut self,
         object: ObjectKey,
         new: Option<(MetadataSetKey, DesiredMetadata)>,
     ) -> Vec<MetadataSetKey> {
+        // There is nothing to do if the cache already has exactly this declaration.
         if let Some((key, declaration)) = &new
             && let Some(set) = self.sets.get(key)
             && set.objects.get(&row_key(declaration)) == Some(declaration)
         {
             return Vec::new();
         }
-        let mut changed = Vec::new();
+
+        // The old entry may be in another set, or have another name.
+        let mut changed_sets = Vec::new();
         if let Some((key, name)) = self.places.remove(&object) {
             let set = self.sets.entry(key.clone()).or_default();
             set.objects
                 .remove(&(name.clone(), (object.1.clone(), object.2.clone())));
             set.changed.insert(name);
-            changed.push(key);
+            changed_sets.push(key);
         }
+
         if let Some((key, declaration)) = new {
             let name = declaration.name.clone();
             let set = self.sets.entry(key.clone()).or_default();
             set.objects.insert(row_key(&declaration), declaration);
             set.changed.insert(name.clone());
             self.places.insert(object, (key.clone(), name));
-            changed.push(key);
+            changed_sets.push(key);
         }
-        changed
+        changed_sets
     }
 }
 
@@ -95,7 +99,8 @@ fn row_key(declaration: &DesiredMetadata) -> RowKey {
     (declaration.name.clone(), declaration.id())
 }
 
-/// See the description of this file. Without watches nothing is remembered.
+/// The topics, consumer groups and users that watches have reported. Without watches nothing is
+/// cached.
 #[derive(Default)]
 pub(crate) struct MetadataObjectCache(Mutex<MetadataIndex>);
 
@@ -120,8 +125,11 @@ impl MetadataObjectCache {
         set.is_some_and(|set| !set.objects.is_empty())
     }
 
-    /// The objects with these names in RocketMQ, or all. `None` without a watch. A tenant whose
-    /// first list is not complete has none, and holds up no other.
+    /// Returns the objects with these RocketMQ names, or all objects if `names` is `None`. Returns
+    /// `None` if there is no watch.
+    ///
+    /// A tenant's objects are left out until its initial list is complete, so that it does not
+    /// block other tenants.
     pub(super) fn objects(
         &self,
         key: &MetadataSetKey,
@@ -131,6 +139,7 @@ impl MetadataObjectCache {
         if !index.has_watch(key.kind) {
             return None;
         }
+
         let is_listed = |object: &&DesiredMetadata| {
             !object.is_tenant || !index.is_loading(key.kind, &object.namespace)
         };
@@ -140,16 +149,17 @@ impl MetadataObjectCache {
         let Some(names) = names else {
             return Some(set.objects.values().filter(is_listed).cloned().collect());
         };
-        let named = names.iter().flat_map(|name| {
+
+        let named_objects = names.iter().flat_map(|name| {
             let rows = set.objects.range((name.clone(), Default::default())..);
             rows.map(|(_, object)| object)
                 .take_while(move |object| object.name == *name)
         });
-        Some(named.filter(is_listed).cloned().collect())
+        Some(named_objects.filter(is_listed).cloned().collect())
     }
 
     /// Removes and returns the changed names and the checkpoint. A reconcile that fails stores no
-    /// new checkpoint, so the next one looks at everything.
+    /// new checkpoint, so the next one makes a full pass.
     pub(super) fn take_changes(
         &self,
         key: &MetadataSetKey,
@@ -158,16 +168,21 @@ impl MetadataObjectCache {
         let Some(set) = index.sets.get_mut(key) else {
             return Default::default();
         };
-        let needs_full_pass = std::mem::take(&mut set.needs_full_pass);
-        let checkpoint = set.checkpoint.take().filter(|_| !needs_full_pass);
-        let taken = (std::mem::take(&mut set.changed), checkpoint);
+
+        let changed_names = std::mem::take(&mut set.changed);
+        let mut checkpoint = set.checkpoint.take();
+        if set.needs_full_pass {
+            set.needs_full_pass = false;
+            checkpoint = None;
+        }
+
         if set.objects.is_empty() {
             index.sets.remove(key);
         }
-        taken
+        (changed_names, checkpoint)
     }
 
-    /// Lets the next pass look at all objects.
+    /// Makes the next pass examine all objects.
     pub(super) fn request_full_pass(&self, key: &MetadataSetKey) {
         if let Some(set) = self.lock().sets.get_mut(key) {
             set.needs_full_pass = true;
@@ -181,8 +196,9 @@ impl MetadataObjectCache {
         }
     }
 
-    /// Replaces the status `from` of an object, so that the operator's own write is no change when
-    /// the watch reports it. Returns false if the object has changed since it was read here.
+    /// Replaces the cached status `from` of an object by `to`, so that the operator's own write is
+    /// not seen as a change when the watch reports it. Returns false if the cached object has
+    /// changed since `object` was read.
     pub(super) fn replace_status(
         &self,
         key: &MetadataSetKey,
@@ -194,28 +210,30 @@ impl MetadataObjectCache {
         if !index.has_watch(key.kind) {
             return true;
         }
-        let own = (key.kind, object.namespace.clone(), object.object.clone());
-        let known = index.places.get(&own).and_then(|(key, name)| {
+
+        let object_key = (key.kind, object.namespace.clone(), object.object.clone());
+        let cached = index.places.get(&object_key).and_then(|(set_key, name)| {
             let row = (name.clone(), object.id());
-            index.sets.get_mut(key)?.objects.get_mut(&row)
+            index.sets.get_mut(set_key)?.objects.get_mut(&row)
         });
-        match known {
-            Some(known)
-                if (&known.uid, known.generation) == (&object.uid, object.generation)
-                    && known.status.as_ref() == from =>
-            {
-                known.status = to.cloned();
-                true
-            }
-            _ => false,
+        let Some(cached) = cached else {
+            return false;
+        };
+
+        let is_unchanged = cached.uid == object.uid
+            && cached.generation == object.generation
+            && cached.status.as_ref() == from;
+        if is_unchanged {
+            cached.status = to.cloned();
         }
+        is_unchanged
     }
 }
 
 /// Writes the events of one watch into the cache.
 pub(super) struct MetadataCacheWriter {
     kind: MetadataResourceKind,
-    /// `None`: all namespaces.
+    /// The watched namespace, or `None` for all namespaces.
     namespace: Option<String>,
     /// The objects of the list that is being delivered.
     listed: HashSet<ObjectKey>,
@@ -239,7 +257,7 @@ impl MetadataCacheWriter {
         }
     }
 
-    /// Returns the sets that need a reconcile.
+    /// Applies a watch event to the cache. Returns the sets that need a reconcile.
     pub(super) fn apply<K: KubeMetadataResource>(
         &mut self,
         cache: &MetadataObjectCache,
@@ -249,6 +267,7 @@ impl MetadataCacheWriter {
             let namespace = object.namespace().unwrap_or_default();
             (K::KIND, namespace, object.name_any())
         };
+
         match event {
             Event::Apply(object) => cache.lock().put(key_of(&object), declared(&object)),
             Event::Delete(object) => cache.lock().put(key_of(&object), None),
@@ -265,28 +284,38 @@ impl MetadataCacheWriter {
         }
     }
 
-    /// Removes what was deleted while the watch was interrupted.
+    /// Completes a list, and removes the objects that were deleted while the watch was interrupted.
+    /// Returns the sets that need a reconcile.
     fn finish_list(&mut self, index: &mut MetadataIndex) -> Vec<MetadataSetKey> {
         let listed = std::mem::take(&mut self.listed);
         let covers = |kind: MetadataResourceKind, namespace: &String| {
-            kind == self.kind && self.namespace.as_ref().is_none_or(|own| own == namespace)
+            kind == self.kind
+                && self
+                    .namespace
+                    .as_ref()
+                    .is_none_or(|watched| watched == namespace)
         };
-        let known = index.places.keys();
-        let gone: Vec<ObjectKey> = known
+
+        let deleted: Vec<ObjectKey> = index
+            .places
+            .keys()
             .filter(|object| covers(object.0, &object.1) && !listed.contains(*object))
             .cloned()
             .collect();
-        for object in gone {
+        for object in deleted {
             index.put(object, None);
         }
+
         let watch = (self.kind, self.namespace.clone());
-        if index.watches.insert(watch, true) == Some(false) {
-            // Passes have left the objects of this tenant out so far.
+        let is_initial_list = index.watches.insert(watch, true) == Some(false);
+        if is_initial_list {
+            // If these are a tenant's objects, the passes so far have left them out.
             for (key, name) in listed.iter().filter_map(|object| index.places.get(object)) {
                 let set = index.sets.entry(key.clone()).or_default();
                 set.changed.insert(name.clone());
             }
         }
+
         index
             .sets
             .iter()
@@ -296,8 +325,9 @@ impl MetadataCacheWriter {
     }
 }
 
-/// What an object declares, or its [`topics::placeholder`]. `None` if it has neither, or is being
-/// deleted: its topic then goes as if the object were gone already.
+/// Returns the set of an object and what the object declares, or its [`topics::placeholder`] if it
+/// cannot be read. Returns `None` if it has neither. Also returns `None` for an object that is
+/// being deleted, which is treated as if it were already gone.
 pub(super) fn declared<K: KubeMetadataResource>(
     object: &DeserializeGuard<K>,
 ) -> Option<(MetadataSetKey, DesiredMetadata)> {
@@ -310,6 +340,6 @@ pub(super) fn declared<K: KubeMetadataResource>(
         namespace: cluster.namespace.or(object.namespace()).unwrap_or_default(),
         cluster: cluster.name,
     };
-    let stays = object.meta().deletion_timestamp.is_none();
-    stays.then_some((key, declaration))
+    let is_live = object.meta().deletion_timestamp.is_none();
+    is_live.then_some((key, declaration))
 }

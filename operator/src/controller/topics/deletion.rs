@@ -19,30 +19,35 @@ use crate::controller::metadata_record::first_claims;
 use crate::controller::reference;
 use crate::error::Error;
 
-/// The deletions that new lists from the API server confirm: that of the cluster's namespace, and
-/// that of the tenant who claims the name. `known` are the objects from which they were planned; a
-/// watch may not have reported the latest ones yet.
+/// Returns those of `deletions` that fresh lists from the API server confirm. The cluster's
+/// namespace is listed, and so is the namespace of each tenant that claims one of the names.
+///
+/// `planned_from` are the objects from which the deletions were planned. A watch may not have
+/// reported the latest objects yet.
 pub(super) async fn confirmed<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
-    known: [&[DesiredMetadata]; 2],
+    planned_from: [&[DesiredMetadata]; 2],
     claims: &TenantClaims,
     mut deletions: Vec<PlannedMetadataDeletion>,
 ) -> Result<Vec<PlannedMetadataDeletion>, Error> {
     if deletions.is_empty() {
         return Ok(deletions);
     }
-    let known: BTreeSet<_> = known
+
+    let known_versions: BTreeSet<_> = planned_from
         .into_iter()
         .flatten()
         .map(|d| (&d.uid, d.generation))
         .collect();
-    // `None` if an object cannot be identified, which may be the one that is missed.
+
+    // Returns the names of the listed objects that the plan has not seen. Returns `None` if an
+    // object cannot be identified, because it could have any name.
     let unknown_names = |listed: ListedMetadataResources| {
         let unknown = listed
             .declared
             .iter()
-            .filter(|object| !known.contains(&(&object.uid, object.generation)));
+            .filter(|object| !known_versions.contains(&(&object.uid, object.generation)));
         (!listed.some_unidentified).then(|| unknown.map(|object| object.name.clone()).collect())
     };
     let is_gone = |planned: &PlannedMetadataDeletion, unknown: &Option<BTreeSet<String>>| {
@@ -50,6 +55,7 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
             .as_ref()
             .is_some_and(|names| !names.contains(accounts::split(&planned.name).0))
     };
+
     let unknown = unknown_names(list_resources::<K>(context, key, Some(&key.namespace)).await?);
     deletions.retain(|planned| is_gone(planned, &unknown));
 
@@ -63,9 +69,9 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         if context.namespaces.is_empty() || context.namespaces.contains(namespace) {
             match list_resources::<K>(context, key, Some(namespace)).await {
                 Ok(listed) => unknown = unknown_names(listed),
-                // It must not hold up the other tenants.
+                // One tenant's failure must not block the other tenants.
                 Err(error) => {
-                    tracing::warn!(namespace, %error, "nothing of this tenant is deleted")
+                    tracing::warn!(namespace, %error, "cannot list the tenant's objects, so its deletions are postponed")
                 }
             }
         }
@@ -89,8 +95,8 @@ pub(super) async fn has_kept_volumes(
     Ok(claims.into_keys().any(is_removed))
 }
 
-/// Deletes what lost its object: in the brokers first, because a broker that still has a topic
-/// registers it again.
+/// Deletes a topic, consumer group or user whose object is gone. The brokers come before the name
+/// servers, because a broker that still has a topic would register it again.
 pub(super) async fn delete(
     shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
@@ -107,20 +113,22 @@ pub(super) async fn delete(
     if !deletion.everywhere {
         anyhow::bail!("not every broker group has a master that answers");
     }
-    let servers = cluster
+
+    let name_servers = cluster
         .status
         .as_ref()
-        .and_then(|s| s.name_servers.as_ref());
-    if let Some(servers) = servers.and_then(|servers| servers.nodes.as_deref()) {
-        let own = cluster.name_any();
-        let known_as = cluster.spec.cluster_name.as_ref().unwrap_or(&own);
+        .and_then(|status| status.name_servers.as_ref()?.nodes.as_deref());
+    if let Some(servers) = name_servers {
+        let object_name = cluster.name_any();
+        let cluster_name = cluster.spec.cluster_name.as_ref().unwrap_or(&object_name);
         shared
             .brokers
-            .delete_routes(servers, known_as, kind, name)
+            .delete_routes(servers, cluster_name, kind, name)
             .await?;
     }
+
     let note = format!(
-        "deleted the {} {name}, because no object has it any more",
+        "deleted the {} {name}, because no object declares it any more",
         kind.noun()
     );
     tracing::info!(
@@ -128,10 +136,16 @@ pub(super) async fn delete(
         note,
         "deleted from the brokers"
     );
-    let about = reference(cluster);
+    let cluster_ref = reference(cluster);
     shared
         .context
-        .record_event(&about, EventType::Normal, "Deleted", "Reconcile", &note)
+        .record_event(
+            &cluster_ref,
+            EventType::Normal,
+            "Deleted",
+            "Reconcile",
+            &note,
+        )
         .await;
     Ok(())
 }

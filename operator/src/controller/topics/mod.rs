@@ -1,11 +1,13 @@
 //! The controller of topics, consumer groups and users: `RocketTopic`, `RocketConsumerGroup` and
 //! `RocketUser`.
 //!
-//! One reconcile is about all objects of one RocketCluster, because the oldest of several objects
-//! counts, and because brokers take many changes in one request: find the objects that need a look
-//! → read the brokers → plan → record what the brokers cannot tell later → change and delete →
-//! status. The objects come from watches (`cache.rs`), so a reconcile costs as much as has changed
-//! (`pass.rs`). Those of tenants are in other namespaces than their cluster.
+//! One reconcile handles all objects of one RocketCluster, because the oldest of several objects
+//! with the same name takes effect, and because brokers accept many changes in one request. Its
+//! steps are: find the objects to examine → read the brokers → plan → record what cannot be read
+//! from the brokers later → change and delete → status.
+//!
+//! The objects come from watches (`cache.rs`), so the cost of a reconcile is proportional to what
+//! has changed (`pass.rs`). The objects of tenants are in other namespaces than their cluster.
 
 mod cache;
 mod deletion;
@@ -56,21 +58,24 @@ use super::{
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
-/// Time until the next reconcile of a cluster without topics and groups. A new object causes one at
-/// once.
+/// Time until the next reconcile of a cluster without topics and groups. A new object triggers a
+/// reconcile immediately.
 const EMPTY_RESYNC_INTERVAL: Duration = Duration::from_secs(1_800);
-/// The same for a cluster whose only user is the first one. Its password may change in its Secret.
+/// Time until the next reconcile of a cluster that has only its initial user, whose password may
+/// change in its Secret.
 const INITIAL_USER_RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// Limit of deleted clusters whose remaining objects get their status at the same time.
+/// Maximum number of deleted clusters whose remaining objects get their status concurrently.
 const MISSING_CLUSTER_CONCURRENCY: usize = 8;
-/// Limit of objects of one cluster whose status is written at the same time.
+/// Maximum number of concurrent status writes for one cluster.
 const STATUS_CONCURRENCY: usize = 16;
-/// Objects in one response to a list request, which limits the memory for it.
+/// Maximum number of objects in one page of a list, which bounds the memory that it needs.
 const LIST_PAGE_SIZE: u32 = 500;
-/// Limit of changes that wait for the controller of a namespace. Then their watches wait, too.
+/// Maximum number of changes that are queued for the controller of a namespace. When its inbox is
+/// full, the watches that send to it wait.
 const INBOX_CAPACITY: usize = 1_024;
 
-/// Where the controller of each namespace hears of changed objects of its clusters.
+/// The inbox of each namespace's controller, which receives the changes to the objects of its
+/// clusters.
 type ControllerInboxes = Arc<HashMap<String, mpsc::Sender<MetadataSetKey>>>;
 
 /// State that all reconciles of this controller share.
@@ -79,8 +84,8 @@ pub struct MetadataReconcileContext {
     pub brokers: Arc<dyn MetadataAdmin>,
 }
 
-/// Reconciles the topics and consumer groups of these namespaces (all, if there are none in the
-/// list) until `shutdown`.
+/// Reconciles the topics, consumer groups and users in `namespaces` until `shutdown` is cancelled.
+/// An empty list means all namespaces.
 pub async fn run(
     shared: Arc<MetadataReconcileContext>,
     namespaces: &[String],
@@ -95,7 +100,8 @@ pub async fn run(
         inboxes.push((scope, inbox));
     }
     let senders = Arc::new(senders);
-    future::join_all(inboxes.into_iter().map(|(scope, inbox)| {
+
+    let controllers = inboxes.into_iter().map(|(scope, inbox)| {
         let watches = [
             watch::<RocketTopic>(&shared.context, scope).boxed(),
             watch::<RocketConsumerGroup>(&shared.context, scope).boxed(),
@@ -110,19 +116,29 @@ pub async fn run(
             concurrency,
             shutdown.clone(),
         )
-    }))
-    .await;
+    });
+    future::join_all(controllers).await;
+
     shared.context.metadata.clear();
 }
 
-/// Each of these namespaces; `None` stands for all.
+/// Returns the scopes to watch: each of `namespaces`, or a single `None` for all namespaces if the
+/// list is empty.
 fn scopes(namespaces: &[String]) -> Vec<Option<&str>> {
-    let named = namespaces.iter().map(|namespace| Some(namespace.as_str()));
-    named.chain(namespaces.is_empty().then_some(None)).collect()
+    if namespaces.is_empty() {
+        return vec![None];
+    }
+    namespaces
+        .iter()
+        .map(|namespace| Some(namespace.as_str()))
+        .collect()
 }
 
-/// The changes for one controller, which knows only the clusters of its own namespace. Those that
-/// its watches report go to the controller of their cluster, if there is one.
+/// Returns the stream of changes for one controller, which knows only the clusters of its own
+/// namespace.
+///
+/// Each change in `watched` is forwarded to the inbox for its cluster's namespace, or kept if there
+/// is no such inbox. The stream yields the kept changes and those that arrive in `inbox`.
 fn route(
     watched: impl Stream<Item = MetadataSetKey> + Send + 'static,
     inboxes: ControllerInboxes,
@@ -134,7 +150,7 @@ fn route(
             let Some(target) = target else {
                 return Some(key);
             };
-            // It is closed only at the end.
+            // The inbox is closed only at shutdown.
             target.send(key).await.ok();
             None
         }
@@ -142,6 +158,7 @@ fn route(
     stream::select(kept, stream::poll_fn(move |task| inbox.poll_recv(task)))
 }
 
+/// Runs the controller of one namespace, or of all, until `shutdown` is cancelled.
 async fn controller(
     shared: Arc<MetadataReconcileContext>,
     namespace: Option<&str>,
@@ -153,6 +170,7 @@ async fn controller(
     let config = Config::default()
         .concurrency(concurrency)
         .debounce(DEBOUNCE);
+
     new_controller::<RocketClusterParseResult>(&context, namespace)
         .with_config(config)
         .reconcile_on(changes.map(|key| ObjectRef::new(&key.cluster).within(&key.namespace)))
@@ -176,7 +194,7 @@ async fn controller(
                     }
                     // The error policy has already logged errors of reconciles.
                     Err(Error::ReconcilerFailed(..)) | Ok(_) => {}
-                    Err(error) => tracing::warn!(%error, "a watch failed, and is started again"),
+                    Err(error) => tracing::warn!(%error, "a watch failed and will be restarted"),
                 }
             }
         })
@@ -192,6 +210,7 @@ fn watch<K: KubeMetadataResource>(
     let objects = api::<DeserializeGuard<K>>(context, namespace);
     let reporter = context.clone();
     let context = context.clone();
+
     watcher(objects, watcher::Config::default())
         .default_backoff()
         .then(move |event| report_unreadable(reporter.clone(), event))
@@ -199,15 +218,15 @@ fn watch<K: KubeMetadataResource>(
             stream::iter(match event {
                 Ok(event) => writer.apply(&context.metadata, event),
                 Err(error) => {
-                    tracing::warn!(%error, "a watch failed, and is started again");
+                    tracing::warn!(%error, "a watch failed and will be restarted");
                     Vec::new()
                 }
             })
         })
 }
 
-/// Yields the clusters whose record somebody has deleted. Only a pass over all objects makes it
-/// again, and it must come before a broker loses its topics.
+/// Yields the clusters whose metadata record somebody has deleted. Only a full pass recreates the
+/// record, and that must happen before a broker loses its topics.
 fn watch_records(
     context: &Arc<ReconcileContext>,
     namespace: Option<&str>,
@@ -216,6 +235,7 @@ fn watch_records(
     let records =
         watcher::Config::default().labels(&format!("{LABEL_CLUSTER},!{LABEL_MANAGED_BY}"));
     let context = context.clone();
+
     watcher(maps, records)
         .default_backoff()
         .filter_map(move |event| {
@@ -223,13 +243,15 @@ fn watch_records(
                 Ok(watcher::Event::Delete(map)) => record_deleted(&context, &map.metadata),
                 Ok(_) => None,
                 Err(error) => {
-                    tracing::warn!(%error, "a watch failed, and is started again");
+                    tracing::warn!(%error, "a watch failed and will be restarted");
                     None
                 }
             })
         })
 }
 
+/// Requests a full pass for all kinds of the cluster whose record `map` was deleted. Returns one of
+/// its keys, which is enough to trigger the reconcile.
 fn record_deleted(context: &ReconcileContext, map: &ObjectMeta) -> Option<MetadataSetKey> {
     let namespace = map.namespace.as_ref()?;
     let cluster = map.labels.as_ref()?.get(LABEL_CLUSTER)?;
@@ -244,7 +266,8 @@ fn record_deleted(context: &ReconcileContext, map: &ObjectMeta) -> Option<Metada
     keys.into_iter().next()
 }
 
-/// No reconcile writes the status of an object that cannot be read: it may belong to no cluster.
+/// Writes the status of a watched object that cannot be read, and passes the event on. No reconcile
+/// would write that status, because the object may belong to no cluster.
 async fn report_unreadable<K: KubeMetadataResource>(
     context: Arc<ReconcileContext>,
     event: watcher::Result<watcher::Event<DeserializeGuard<K>>>,
@@ -255,57 +278,62 @@ async fn report_unreadable<K: KubeMetadataResource>(
     event
 }
 
-/// After a failure, the next reconcile of this object waits longer each time.
+/// Requeues a cluster whose metadata reconcile has failed, with exponential backoff.
 fn error_policy(
     object: Arc<RocketClusterParseResult>,
     error: &Error,
     shared: Arc<MetadataReconcileContext>,
 ) -> Action {
-    let counted = backoff_key(&object.name_any());
+    let key = backoff_key(&object.name_any());
     retry(
         &shared.context,
         &*object,
-        &counted,
+        &key,
         "reconcile of topics",
         error,
     )
 }
 
-/// The name under which failures are counted. A slash is in no name of an object.
+/// The key under which these failures are counted. It cannot collide with the name of an object,
+/// because those never contain a slash.
 fn backoff_key(cluster: &str) -> String {
     format!("{cluster}/topics")
 }
 
-/// Reconciles all topics and consumer groups of one RocketCluster.
+/// Reconciles all topics, consumer groups and users of one RocketCluster.
 pub async fn reconcile(
     object: Arc<RocketClusterParseResult>,
     shared: Arc<MetadataReconcileContext>,
 ) -> Result<Action, Error> {
     let namespace = object.namespace().unwrap_or_default();
     let name = object.name_any();
-    let next = match &object.0 {
+
+    let interval = match &object.0 {
         Ok(cluster) => reconcile_metadata(cluster, blocked_reason(cluster), &shared).await?,
-        // Its known fields are enough to tell its objects why they wait.
+        // The fields that this operator knows are enough to tell the cluster's objects why they
+        // wait.
         Err(unreadable) => {
-            let known = json!({"metadata": unreadable.metadata, "spec": unreadable.spec});
-            let Ok(cluster) = serde_json::from_value(known) else {
+            let partial_object = json!({"metadata": unreadable.metadata, "spec": unreadable.spec});
+            let Ok(cluster) = serde_json::from_value(partial_object) else {
                 return Ok(Action::requeue(RESYNC_INTERVAL));
             };
             let blocker = MetadataReconcileBlocker {
                 reason: CLUSTER_NOT_READABLE,
                 message: format!(
-                    "this operator cannot read the RocketCluster {name}: its status says why"
+                    "this operator cannot read the RocketCluster {name}: see its status for the reason"
                 ),
             };
             reconcile_metadata(&cluster, Some(blocker), &shared).await?
         }
     };
+
     shared
         .context
         .reset_backoff(&namespace, &backoff_key(&name));
-    Ok(Action::requeue(next))
+    Ok(Action::requeue(interval))
 }
 
+/// Runs a pass for each kind, or only reports `blocker`. Returns the time until the next reconcile.
 async fn reconcile_metadata(
     cluster: &RocketCluster,
     blocker: Option<MetadataReconcileBlocker>,
@@ -315,6 +343,7 @@ async fn reconcile_metadata(
     if cluster.metadata.deletion_timestamp.is_some() {
         return Ok(RESYNC_INTERVAL);
     }
+
     let namespace = cluster.namespace().unwrap_or_default();
     let name = cluster.name_any();
     let context = &shared.context;
@@ -322,8 +351,9 @@ async fn reconcile_metadata(
     let has_users = security.is_some_and(|security| security.authentication.is_some());
     let client = context.clients.client(&namespace, &name);
     let needs_client = has_users || security.is_some_and(|security| security.tls.is_some());
-    // The other controller reads the Secrets. After a start of the operator it may not have done so
-    // yet.
+
+    // The RocketCluster controller reads the Secrets and creates the client. It may not have done
+    // so yet if the operator has just started.
     if blocker.is_none() && client.is_none() && needs_client {
         return Ok(REQUEUE_INTERVAL);
     }
@@ -334,7 +364,8 @@ async fn reconcile_metadata(
             None => Arc::clone(&shared.brokers),
         },
     };
-    let no_users = (!has_users).then(|| MetadataReconcileBlocker {
+
+    let no_users_blocker = (!has_users).then(|| MetadataReconcileBlocker {
         reason: "NoAuthentication",
         message: format!(
             "the RocketCluster {name} has no users: it needs spec.security.authentication"
@@ -342,22 +373,23 @@ async fn reconcile_metadata(
     });
     let mut pass = MetadataPass::new(shared, cluster);
     let blocker = blocker.as_ref();
-    // Users come first: whoever waits for a topic may use it at once.
-    let users = pass
-        .run::<RocketUser>(blocker.or(no_users.as_ref()))
+
+    // Users come first, because an application that waits for a topic may use it immediately.
+    let user_interval = pass
+        .run::<RocketUser>(blocker.or(no_users_blocker.as_ref()))
         .await?;
-    let topics = pass.run::<RocketTopic>(blocker).await?;
-    let groups = pass.run::<RocketConsumerGroup>(blocker).await?;
-    Ok(users.min(topics).min(groups))
+    let topic_interval = pass.run::<RocketTopic>(blocker).await?;
+    let group_interval = pass.run::<RocketConsumerGroup>(blocker).await?;
+    Ok(user_interval.min(topic_interval).min(group_interval))
 }
 
-/// Writes to the status of these objects that nothing can be done. While a cluster is paused or
-/// hibernated, a status that is up to date stays. Returns what [`write_statuses`] does.
+/// Reports `blocker` in the status of these objects. While a cluster is paused or hibernated, a
+/// status that is up to date is kept. Returns the same names as [`write_statuses`].
 async fn report_blocked<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
     objects: &[DesiredMetadata],
-    held: &MetadataReconcileBlocker,
+    blocker: &MetadataReconcileBlocker,
 ) -> Result<BTreeSet<String>, Error> {
     let mut statuses = Vec::new();
     let time = now();
@@ -366,8 +398,8 @@ async fn report_blocked<K: KubeMetadataResource>(
             status.observed_generation == object.generation
                 && (status.is_ready() || status.stalled().is_some())
         });
-        if !is_settled || !held.is_stopped_by_user() {
-            statuses.push((object, topics::blocked_status(object, held, &time)));
+        if !is_settled || !blocker.is_stopped_by_user() {
+            statuses.push((object, topics::blocked_status(object, blocker, &time)));
         }
     }
     write_statuses::<K>(context, key, statuses).await
@@ -381,7 +413,8 @@ fn set_key<K: KubeMetadataResource>(namespace: &str, cluster: &str) -> MetadataS
     }
 }
 
-/// The objects with these names in RocketMQ, or all. Without a watch, all are listed.
+/// Returns the objects with these RocketMQ names, or all objects if `names` is `None`. Without a
+/// watch, all objects are listed from the API server, regardless of `names`.
 async fn objects<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -390,22 +423,22 @@ async fn objects<K: KubeMetadataResource>(
     if let Some(cached) = context.metadata.objects(key, names) {
         return Ok(cached);
     }
-    let mut all = Vec::new();
+    let mut declarations = Vec::new();
     for scope in scopes(&context.namespaces) {
-        all.extend(list_resources::<K>(context, key, scope).await?.declared);
+        declarations.extend(list_resources::<K>(context, key, scope).await?.declared);
     }
-    Ok(all)
+    Ok(declarations)
 }
 
 /// Objects of one kind that belong to a RocketCluster.
 #[derive(Default)]
 struct ListedMetadataResources {
     declared: Vec<DesiredMetadata>,
-    /// Whether the cluster or the name of an object in the namespace cannot be read.
+    /// Whether any listed object has a cluster reference or a name that cannot be read.
     some_unidentified: bool,
 }
 
-/// Asks the API server for the objects of a namespace, or of all, as they are now.
+/// Lists the current objects of one namespace, or of all namespaces, from the API server.
 async fn list_resources<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -414,9 +447,12 @@ async fn list_resources<K: KubeMetadataResource>(
     let api = api::<DeserializeGuard<K>>(context, namespace);
     let mut params = ListParams::default().limit(LIST_PAGE_SIZE);
     let mut listed = ListedMetadataResources::default();
+
     loop {
-        let page = api.list(&params).await;
-        let page = page.during(|| format!("list {}", K::plural(&())))?;
+        let page = api
+            .list(&params)
+            .await
+            .during(|| format!("list {}", K::plural(&())))?;
         for object in &page.items {
             let declared = cache::declared(object);
             if declared.is_none() && object.meta().deletion_timestamp.is_none() {
@@ -426,13 +462,18 @@ async fn list_resources<K: KubeMetadataResource>(
                     namespace,
                     kind,
                     name,
-                    "cluster or name not readable: deletions wait"
+                    "cannot read the object's cluster or name, so deletions are postponed"
                 );
                 listed.some_unidentified = true;
             }
-            let own = declared.filter(|(set, _)| set == key);
-            listed.declared.extend(own.map(|(_, declared)| declared));
+
+            if let Some((set, declaration)) = declared
+                && set == *key
+            {
+                listed.declared.push(declaration);
+            }
         }
+
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
             return Ok(listed);
@@ -440,6 +481,7 @@ async fn list_resources<K: KubeMetadataResource>(
     }
 }
 
+/// A custom resource that declares a topic, consumer group or user.
 trait KubeMetadataResource:
     MetadataCustomResource
     + Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -456,13 +498,13 @@ impl KubeMetadataResource for RocketTopic {}
 impl KubeMetadataResource for RocketConsumerGroup {}
 impl KubeMetadataResource for RocketUser {}
 
-/// Why nothing can be done for a cluster.
+/// Returns why the metadata of a cluster cannot be reconciled now, if there is such a reason.
 fn blocked_reason(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     let name = cluster.name_any();
-    let (reason, why) = if cluster.spec.paused {
+    let (reason, explanation) = if cluster.spec.paused {
         (PAUSED, "is paused: the operator changes nothing")
     } else if cluster.spec.hibernated {
-        (HIBERNATED, "is hibernated: no broker runs")
+        (HIBERNATED, "is hibernated: no broker is running")
     } else if cluster
         .status
         .iter()
@@ -474,7 +516,7 @@ fn blocked_reason(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     };
     Some(MetadataReconcileBlocker {
         reason,
-        message: format!("the RocketCluster {name} {why}"),
+        message: format!("the RocketCluster {name} {explanation}"),
     })
 }
 
@@ -489,37 +531,40 @@ fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>>
     masters.collect()
 }
 
-/// Writes the statuses that have changed, several at a time. Returns the names in RocketMQ of
-/// tenants' objects for which that has failed, because they must not hold up the others.
+/// Writes the statuses that have changed, several at a time.
+///
+/// A failed write for a tenant's object must not block the others, so it is not an error. The
+/// RocketMQ names of such objects are returned.
 async fn write_statuses<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
     mut statuses: Vec<(&DesiredMetadata, MetadataResourceStatus)>,
 ) -> Result<BTreeSet<String>, Error> {
-    let mut failed = BTreeSet::new();
+    let mut failed_names = BTreeSet::new();
     statuses.retain(|(object, status)| {
         !object.is_placeholder && object.status.as_ref() != Some(status)
     });
+
     for chunk in statuses.chunks(STATUS_CONCURRENCY) {
         let mut writes = Vec::new();
         for (object, status) in chunk {
             writes.push(write_status::<K>(context, key, object, status));
         }
-        // No write is dropped halfway, because the cache has its status already.
-        for ((object, _), written) in chunk.iter().zip(future::join_all(writes).await) {
-            match written {
+        // All writes run to completion, because the cache already has their statuses.
+        for ((object, _), result) in chunk.iter().zip(future::join_all(writes).await) {
+            match result {
                 Err(error) if object.is_tenant => {
                     tracing::warn!(object.namespace, %error, "cannot write the status");
-                    failed.insert(object.name.clone());
+                    failed_names.insert(object.name.clone());
                 }
                 other => other?,
             }
         }
     }
-    Ok(failed)
+    Ok(failed_names)
 }
 
-/// Writes the status of an object, and an event when only the user can help.
+/// Writes the status of an object, and publishes an event when the object becomes stalled.
 async fn write_status<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -532,59 +577,65 @@ async fn write_status<K: KubeMetadataResource>(
     if !cache.replace_status(key, object, before, Some(status)) {
         return Ok(());
     }
-    let written = patch::<K>(context, &object.namespace, &object.object, status).await;
-    if written.is_err() {
+
+    let result = patch::<K>(context, &object.namespace, &object.object, status).await;
+    if result.is_err() {
         cache.replace_status(key, object, Some(status), before);
     }
-    if let Some(written) = written?
+
+    if let Some(updated_object) = result?
         && let Some(stalled) = status.stalled()
         && before.and_then(MetadataResourceStatus::stalled).is_none()
     {
-        let about = reference(&written);
+        let object_ref = reference(&updated_object);
         let reason = &stalled.reason;
         let note = &stalled.message;
         context
-            .record_event(&about, EventType::Warning, reason, "Reconcile", note)
+            .record_event(&object_ref, EventType::Warning, reason, "Reconcile", note)
             .await;
     }
     Ok(())
 }
 
-/// Reports to all objects of a RocketCluster that it does not exist.
+/// Reports in the status of all objects that refer to a RocketCluster that it does not exist.
 async fn report_missing_cluster(
     shared: &MetadataReconcileContext,
     namespace: &str,
     cluster: &str,
 ) -> Result<(), Error> {
     let context = &shared.context;
-    let held = MetadataReconcileBlocker {
+    let blocker = MetadataReconcileBlocker {
         reason: "ClusterNotFound",
         message: format!("there is no RocketCluster {cluster} in this namespace"),
     };
-    report_missing_for_kind::<RocketTopic>(context, namespace, cluster, &held).await?;
-    report_missing_for_kind::<RocketConsumerGroup>(context, namespace, cluster, &held).await?;
-    report_missing_for_kind::<RocketUser>(context, namespace, cluster, &held).await
+    report_missing_for_kind::<RocketTopic>(context, namespace, cluster, &blocker).await?;
+    report_missing_for_kind::<RocketConsumerGroup>(context, namespace, cluster, &blocker).await?;
+    report_missing_for_kind::<RocketUser>(context, namespace, cluster, &blocker).await
 }
 
 async fn report_missing_for_kind<K: KubeMetadataResource>(
     context: &ReconcileContext,
     namespace: &str,
     cluster: &str,
-    held: &MetadataReconcileBlocker,
+    blocker: &MetadataReconcileBlocker,
 ) -> Result<(), Error> {
     let key = set_key::<K>(namespace, cluster);
-    // If the cluster comes back, all its objects get a look anyway.
+    // The changes can be discarded: if the cluster is recreated, all its objects are examined
+    // anyway.
     context.metadata.take_changes(&key);
     let declared = objects::<K>(context, &key, None).await?;
-    let (others, own): (Vec<_>, Vec<_>) = declared.into_iter().partition(|d| d.is_tenant);
+    let (tenant_objects, local_objects): (Vec<_>, Vec<_>) =
+        declared.into_iter().partition(|d| d.is_tenant);
+
+    // Tenants are not told whether the cluster exists.
     report_blocked::<K>(
         context,
         &key,
-        &others,
+        &tenant_objects,
         &tenants::no_grant(namespace, cluster),
     )
     .await?;
-    report_blocked::<K>(context, &key, &own, held)
+    report_blocked::<K>(context, &key, &local_objects, blocker)
         .await
         .map(drop)
 }

@@ -1,21 +1,21 @@
-//! One pass over the objects of one kind: which of them need a look, and what is done for them.
+//! One pass over the objects of one kind: which of them to examine, and what is done for them.
 //!
-//! A pass looks at the objects that have changed. It looks at all of them if it has no
-//! [`MetadataCheckpoint`], if the cluster has changed, or if a broker's table has another version
-//! than at the last such pass. A checkpoint only saves work: each change is decided from what the
-//! brokers have just answered.
+//! A pass normally examines only the objects that have changed. It makes a *full pass* over all of
+//! them if it has no [`MetadataCheckpoint`], if the cluster has changed, or if the version of a
+//! broker's table differs from that at the last full pass. A checkpoint only saves work: every
+//! change is decided from what the brokers have just reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future;
 use kube::ResourceExt as _;
-use operator_core::api::RocketCluster;
 use operator_core::api::VolumeRetentionPolicy::Retain;
+use operator_core::api::{MetadataResourceStatus, RocketCluster};
 use operator_core::topics::tenants::{self, Tenants};
 use operator_core::topics::{
-    self, BrokerGroupMetadata, DesiredMetadata, MetadataProblem, MetadataReconcileBlocker,
-    MetadataResourceKind, accounts,
+    self, BrokerGroupMetadata, DesiredMetadata, MetadataChangeFailures, MetadataProblem,
+    MetadataReconcileBlocker, MetadataResourceKind, PlannedMetadataDeletion, accounts,
 };
 use operator_executor::metadata::{MetadataTableVersions, apply_changes, read_group, versions};
 use tokio::time::Instant;
@@ -27,18 +27,18 @@ use super::{
     EMPTY_RESYNC_INTERVAL, INITIAL_USER_RESYNC_INTERVAL, KubeMetadataResource,
     MetadataReconcileContext, masters, objects, report_blocked, set_key, write_statuses,
 };
-use crate::controller::metadata_record::MetadataRecord;
+use crate::controller::metadata_record::{MetadataRecord, RecordedNames};
 use crate::controller::status::now;
 use crate::controller::{REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTERVAL};
 use crate::error::Error;
 
-/// Longest time between two passes over all objects. No version tells, for example, that the
+/// Maximum time between two full passes. Some changes alter no table version, for example that the
 /// messages in queues to be removed have expired.
 pub(super) const FULL_PASS_INTERVAL: Duration = Duration::from_secs(600);
-/// So many changed objects at once are probably followed by more.
+/// This many changed objects at once are a burst: more changes will probably follow.
 const BURST_SIZE: usize = 10;
-/// The shortest time of a pass in a burst. Brokers write their whole table after each request, so
-/// they should get few large ones.
+/// Minimum duration of a pass during a burst. Brokers write their whole table after each request,
+/// so they should get few, large requests.
 const BURST_PASS_TIME: Duration = Duration::from_secs(1);
 
 /// What the status of every object depends on, besides the brokers' tables.
@@ -51,15 +51,16 @@ struct ClusterView {
     leaving: Option<String>,
 }
 
-/// Where the last pass has ended.
+/// The state that a pass leaves for the next one.
 pub(super) struct MetadataCheckpoint {
     view: ClusterView,
-    /// The start of the last pass over all objects, and the versions of the tables before it.
+    /// When the last full pass started.
     full_pass: Instant,
+    /// The versions of the brokers' tables before the last full pass.
     versions: Option<MetadataTableVersions>,
-    /// Names in RocketMQ for which something is left to do.
+    /// The RocketMQ names for which work remains.
     pending: BTreeSet<String>,
-    /// When they are tried again, and the versions are compared.
+    /// When the pending names are retried and the table versions are compared.
     due: Instant,
 }
 
@@ -69,7 +70,7 @@ pub(super) struct MetadataPass<'a> {
     cluster: &'a RocketCluster,
     masters: BTreeMap<&'a str, Result<&'a str, String>>,
     tenants: Tenants<'a>,
-    /// It is read when it is needed first.
+    /// The cluster's record, which is read on first use.
     record: Option<MetadataRecord>,
 }
 
@@ -111,48 +112,49 @@ impl<'a> MetadataPass<'a> {
         if cache.is_loading(&key) {
             return Ok(REQUEUE_INTERVAL);
         }
-        let begun = Instant::now();
+
+        let started_at = Instant::now();
         let view = self.view(blocker);
-        let (mut names, last) = cache.take_changes(&key);
+        let (mut names, stored_checkpoint) = cache.take_changes(&key);
         let is_burst = names.len() >= BURST_SIZE;
-        let last = last.filter(|last| {
-            // Brokers send all users at once, and a user's accounts have other names than it has.
-            let has_changed_users = K::KIND == MetadataResourceKind::User && !names.is_empty();
-            last.view == view && begun < last.full_pass + FULL_PASS_INTERVAL && !has_changed_users
+
+        // Without a valid checkpoint, this is a full pass. Any changed user causes one, because
+        // brokers send all users at once anyway, and a user's accounts have other names than the
+        // user.
+        let has_changed_users = K::KIND == MetadataResourceKind::User && !names.is_empty();
+        let mut last_checkpoint = stored_checkpoint.filter(|checkpoint| {
+            checkpoint.view == view
+                && started_at < checkpoint.full_pass + FULL_PASS_INTERVAL
+                && !has_changed_users
         });
-        let is_due = last.as_ref().is_none_or(|last| begun >= last.due);
-        let compares = is_due && blocker.is_none();
-        let mut current = None;
-        if compares && cache.has_objects(&key) {
-            current = versions(&*shared.brokers, K::KIND, &self.masters).await;
+
+        // When the checkpoint is due, it stays valid only if the brokers' tables have not changed.
+        let is_due = last_checkpoint
+            .as_ref()
+            .is_none_or(|last_checkpoint| started_at >= last_checkpoint.due);
+        let mut current_versions = None;
+        if is_due && blocker.is_none() {
+            if cache.has_objects(&key) {
+                current_versions = versions(&*shared.brokers, K::KIND, &self.masters).await;
+            }
+            last_checkpoint = last_checkpoint.filter(|last_checkpoint| {
+                current_versions.is_some() && current_versions == last_checkpoint.versions
+            });
         }
-        let mut last =
-            last.filter(|last| !compares || current.is_some() && current == last.versions);
-        if let Some(last) = last.as_mut().filter(|_| is_due) {
-            names.append(&mut last.pending);
+        if is_due && let Some(last_checkpoint) = &mut last_checkpoint {
+            names.append(&mut last_checkpoint.pending);
         }
 
-        let scope = last.is_some().then_some(&names);
+        let scope = last_checkpoint.is_some().then_some(&names);
         let declared = objects::<K>(context, &key, scope).await?;
         let is_empty = declared.is_empty() && !cache.has_objects(&key);
-        if blocker.is_some() {
-            self.cancel_deletions(K::KIND, &declared).await?;
-        }
-        // Other namespaces learn nothing about the cluster, not even that it is paused.
-        let (declared, strangers): (Vec<_>, Vec<_>) = declared
-            .into_iter()
-            .partition(|object| tenants::has_grant(self.cluster, object));
-        let no_grant = tenants::no_grant(&key.namespace, &key.cluster);
-        let mut pending = report_blocked::<K>(context, &key, &strangers, &no_grant).await?;
-        if let Some(blocker) = blocker {
-            pending.extend(report_blocked::<K>(context, &key, &declared, blocker).await?);
-        } else if scope.is_none_or(|names| !names.is_empty()) {
-            pending.extend(self.reconcile::<K>(&key, declared, scope).await?);
+        let mut pending = self
+            .reconcile_or_report::<K>(&key, declared, scope, blocker)
+            .await?;
+        if let Some(last_checkpoint) = &last_checkpoint {
+            pending.extend(last_checkpoint.pending.difference(&names).cloned());
         }
 
-        if let Some(last) = &last {
-            pending.extend(last.pending.difference(&names).cloned());
-        }
         let interval = if !pending.is_empty() {
             STALLED_REQUEUE_INTERVAL
         } else if !is_empty {
@@ -162,11 +164,17 @@ impl<'a> MetadataPass<'a> {
         } else {
             EMPTY_RESYNC_INTERVAL
         };
-        // However often objects change, the brokers' tables are compared in time.
-        let earlier = last.as_ref().filter(|_| !is_due).map(|last| last.due);
-        let due = earlier.into_iter().fold(begun + interval, Instant::min);
-        let (full_pass, versions) =
-            last.map_or((begun, current), |last| (last.full_pass, last.versions));
+        let mut due = started_at + interval;
+        // An earlier deadline is kept, so that frequent changes cannot postpone the comparison
+        // forever.
+        if !is_due && let Some(last_checkpoint) = &last_checkpoint {
+            due = due.min(last_checkpoint.due);
+        }
+
+        let (full_pass, versions) = match last_checkpoint {
+            Some(last_checkpoint) => (last_checkpoint.full_pass, last_checkpoint.versions),
+            None => (started_at, current_versions),
+        };
         let checkpoint = MetadataCheckpoint {
             view,
             full_pass,
@@ -175,37 +183,71 @@ impl<'a> MetadataPass<'a> {
             due,
         };
         cache.set_checkpoint(&key, checkpoint);
+
         if is_burst {
-            tokio::time::sleep_until(begun + BURST_PASS_TIME).await;
+            tokio::time::sleep_until(started_at + BURST_PASS_TIME).await;
         }
-        Ok(due - begun)
+        Ok(due - started_at)
     }
 
-    /// Puts `whenDeleted: Retain` into effect before a status says so, although nothing else is done.
+    /// Reconciles the objects `declared` of `scope`, or only reports why they are blocked. Returns
+    /// the names for which work remains.
+    async fn reconcile_or_report<K: KubeMetadataResource>(
+        &mut self,
+        key: &MetadataSetKey,
+        declared: Vec<DesiredMetadata>,
+        scope: Option<&BTreeSet<String>>,
+        blocker: Option<&MetadataReconcileBlocker>,
+    ) -> Result<BTreeSet<String>, Error> {
+        let shared = self.shared;
+        let context = &*shared.context;
+        if blocker.is_some() {
+            self.cancel_deletions(K::KIND, &declared).await?;
+        }
+
+        // Namespaces without a grant learn nothing about the cluster, not even that it is paused.
+        let (granted, strangers): (Vec<_>, Vec<_>) = declared
+            .into_iter()
+            .partition(|object| tenants::has_grant(self.cluster, object));
+        let no_grant = tenants::no_grant(&key.namespace, &key.cluster);
+        let mut pending = report_blocked::<K>(context, key, &strangers, &no_grant).await?;
+
+        if let Some(blocker) = blocker {
+            pending.extend(report_blocked::<K>(context, key, &granted, blocker).await?);
+        } else if scope.is_none_or(|names| !names.is_empty()) {
+            pending.extend(self.reconcile::<K>(key, granted, scope).await?);
+        }
+        Ok(pending)
+    }
+
+    /// Puts `whenDeleted: Retain` into effect even though the cluster is blocked. This has to
+    /// happen before a status reports that setting.
     async fn cancel_deletions(
         &self,
         kind: MetadataResourceKind,
         objects: &[DesiredMetadata],
     ) -> Result<(), Error> {
-        let is_new = |object: &DesiredMetadata| {
+        let is_newly_retained = |object: &DesiredMetadata| {
             let reported = object
                 .status
                 .as_ref()
                 .and_then(|status| status.when_deleted);
             object.when_deleted == Retain && reported != Some(Retain)
         };
-        if !objects.iter().any(is_new) {
+        if !objects.iter().any(is_newly_retained) {
             return Ok(());
         }
+
         let context = &*self.shared.context;
         let mut record = MetadataRecord::read(context, self.cluster).await?;
-        let recorded = record.of(kind);
+        let recorded = record.names_mut(kind);
         tenants::cancel_deletions(objects, &recorded.claims, &mut recorded.notes);
         record.write(context, self.cluster).await
     }
 
-    /// Reads, plans, changes and reports for the names of `scope`, or for all. `declared` are their
-    /// objects. Returns the names for which something is left to do.
+    /// Reads the brokers, plans, applies the changes, and writes the statuses for the names in
+    /// `scope`, or for all names if it is `None`. `declared` are the objects with those names.
+    /// Returns the names for which work remains.
     async fn reconcile<K: KubeMetadataResource>(
         &mut self,
         key: &MetadataSetKey,
@@ -216,18 +258,21 @@ impl<'a> MetadataPass<'a> {
         let cluster = self.cluster;
         let kind = K::KIND;
         let context = &*shared.context;
-        let masters = &self.masters;
-        let record = match self.record.take() {
+        let mut record = match self.record.take() {
             Some(record) => record,
             None => MetadataRecord::read(context, cluster).await?,
         };
-        let record = self.record.insert(record);
-        let all = record.of(kind);
-        self.tenants.withdraw(kind, &mut all.claims, &mut all.notes);
-        let mut recorded = all.take(scope);
+
+        // Restrict the objects of tenants to what their grants allow.
+        let all_recorded = record.names_mut(kind);
+        self.tenants
+            .withdraw(kind, &mut all_recorded.claims, &mut all_recorded.notes);
+        let mut recorded = all_recorded.take(scope);
         let refused = self
             .tenants
             .admit(kind, &mut declared, &mut recorded.claims);
+
+        // Accounts without an object are planned like the others, but get no status.
         let mut users = UserAccounts::default();
         if kind == MetadataResourceKind::User {
             users = UserAccounts::prepare(shared, cluster, &mut declared).await?;
@@ -235,18 +280,7 @@ impl<'a> MetadataPass<'a> {
         let object_count = declared.len();
         declared.append(&mut users.without_object);
 
-        let mut names: BTreeSet<String> = declared.iter().map(|d| d.name.clone()).collect();
-        let in_scope = |name: &&String| scope.is_none_or(|scope| scope.contains(*name));
-        names.extend(
-            recorded
-                .names()
-                .filter(in_scope)
-                .chain(&users.superseded)
-                .cloned(),
-        );
-        if kind == MetadataResourceKind::User {
-            names.extend(tenants::accounts_to_check(&declared));
-        }
+        let names = names_to_read(kind, &declared, &recorded, &users, scope);
         let mut brokers = read_brokers(shared, cluster, kind, &declared, &names).await;
         match kind {
             MetadataResourceKind::Topic => {
@@ -256,55 +290,103 @@ impl<'a> MetadataPass<'a> {
                 tenants::count_queues(&mut recorded.claims, &declared, &brokers);
             }
             MetadataResourceKind::User => {
-                let foreign =
-                    tenants::check_new_users(&mut declared, &brokers, &mut recorded.claims);
-                users
-                    .superseded
-                    .retain(|name| !foreign.contains(accounts::split(name).0));
-                // A restore may have lost the note about an account, or brought the account back.
-                for table in brokers.iter().flat_map(|broker| &broker.table) {
-                    let superseded = users.superseded.iter();
-                    recorded
-                        .notes
-                        .extend(superseded.filter(|name| table.contains_key(*name)).cloned());
-                }
+                check_accounts(&mut declared, &mut users, &brokers, &mut recorded)
             }
             MetadataResourceKind::ConsumerGroup => {}
         }
 
-        let mut plan = topics::plan(kind, &declared, &brokers, &recorded.notes);
+        // The plan's notes have to be recorded before any broker is changed.
+        let plan = topics::plan(kind, &declared, &brokers, &recorded.notes);
         recorded.notes = plan.notes;
-        record.of(kind).extend(recorded);
+        record.names_mut(kind).extend(recorded);
         if kind == MetadataResourceKind::Topic {
             record
                 .follow_volumes(context, cluster, scope.is_none())
                 .await?;
         }
         record.write(context, cluster).await?;
+
         let failures = apply_changes(
             &*shared.brokers,
             kind,
             &key.namespace,
-            masters,
+            &self.masters,
             &plan.changes,
         )
         .await;
         let mut pending: BTreeSet<String> = failures.keys().map(|(_, name)| name.clone()).collect();
 
-        // A group that is added again would bring a deleted user back.
-        let keeps_notes = kind == MetadataResourceKind::User
-            && !plan.deletions.is_empty()
-            && deletion::has_kept_volumes(context, cluster).await?;
-        plan.deletions
-            .retain(|planned| !keeps_notes || !planned.brokers.is_empty());
-        pending.extend(plan.deletions.iter().map(|planned| planned.name.clone()));
-        let recorded = record.of(kind);
-        let known = [&declared[..], &refused];
+        let updated = record.names_mut(kind);
+        let planned_from = [&declared[..], &refused];
+        self.delete::<K>(
+            key,
+            plan.deletions,
+            planned_from,
+            updated,
+            &mut brokers,
+            &mut pending,
+        )
+        .await?;
+        tenants::release(
+            &mut updated.claims,
+            &names,
+            &declared,
+            &updated.notes,
+            &brokers,
+        );
+        record.write(context, cluster).await?;
+        self.record = Some(record);
+
+        let statuses = self
+            .build_statuses::<K>(
+                &declared,
+                object_count,
+                &refused,
+                &mut users,
+                &brokers,
+                &failures,
+            )
+            .await?;
+        for (object, status) in &statuses {
+            if needs_retry(object, status) {
+                pending.insert(object.name.clone());
+            }
+        }
+        pending.extend(write_statuses::<K>(context, key, statuses).await?);
+        Ok(pending)
+    }
+
+    /// Executes the planned deletions that the API server confirms, and removes their names from
+    /// `recorded`, `brokers` and `pending`. The names of the others are added to `pending`.
+    async fn delete<K: KubeMetadataResource>(
+        &self,
+        key: &MetadataSetKey,
+        mut deletions: Vec<PlannedMetadataDeletion>,
+        planned_from: [&[DesiredMetadata]; 2],
+        recorded: &mut RecordedNames,
+        brokers: &mut [BrokerGroupMetadata],
+        pending: &mut BTreeSet<String>,
+    ) -> Result<(), Error> {
+        let context = &*self.shared.context;
+
+        // A removed group that is added again with its old volumes would bring a deleted user back,
+        // so the notes are kept as long as such volumes exist.
+        let keeps_notes = K::KIND == MetadataResourceKind::User
+            && !deletions.is_empty()
+            && deletion::has_kept_volumes(context, self.cluster).await?;
+        if keeps_notes {
+            deletions.retain(|planned| !planned.brokers.is_empty());
+        }
+        pending.extend(deletions.iter().map(|planned| planned.name.clone()));
+
         let confirmed =
-            deletion::confirmed::<K>(context, key, known, &recorded.claims, plan.deletions);
-        for planned in confirmed.await? {
+            deletion::confirmed::<K>(context, key, planned_from, &recorded.claims, deletions)
+                .await?;
+        for planned in confirmed {
             let name = &planned.name;
-            match deletion::delete(shared, cluster, kind, &planned, masters).await {
+            match deletion::delete(self.shared, self.cluster, K::KIND, &planned, &self.masters)
+                .await
+            {
                 Ok(()) => {
                     if !keeps_notes {
                         recorded.remove(name);
@@ -317,48 +399,105 @@ impl<'a> MetadataPass<'a> {
                 Err(why) => tracing::info!(key.namespace, name, %why, "not deleted yet"),
             }
         }
-        tenants::release(
-            &mut recorded.claims,
-            &names,
-            &declared,
-            &recorded.notes,
-            &brokers,
-        );
-        record.write(context, cluster).await?;
+        Ok(())
+    }
 
-        let owners = topics::owners(&declared);
+    /// Returns the new status of each object, and completes the Secrets of the users that are
+    /// ready.
+    ///
+    /// Only the first `object_count` entries of `declared` have objects. `refused` are the objects
+    /// of tenants that were not admitted.
+    async fn build_statuses<'o, K: KubeMetadataResource>(
+        &self,
+        declared: &'o [DesiredMetadata],
+        object_count: usize,
+        refused: &'o [DesiredMetadata],
+        users: &mut UserAccounts,
+        brokers: &[BrokerGroupMetadata],
+        failures: &MetadataChangeFailures,
+    ) -> Result<Vec<(&'o DesiredMetadata, MetadataResourceStatus)>, Error> {
+        let context = &*self.shared.context;
+        let owners = topics::owners(declared);
         let time = now();
         let status_of = |object: &DesiredMetadata, owners| {
-            topics::status(kind, object, owners, &brokers, &failures, &time)
+            topics::status(K::KIND, object, owners, brokers, failures, &time)
         };
-        // They are not told whether somebody has the name.
-        let nobody = BTreeMap::new();
-        let mut statuses = Vec::from_iter(refused.iter().map(|o| (o, status_of(o, &nobody))));
+
+        // The status of a refused object does not reveal whether somebody else owns the name.
+        let no_owners = BTreeMap::new();
+        let mut statuses = Vec::from_iter(
+            refused
+                .iter()
+                .map(|object| (object, status_of(object, &no_owners))),
+        );
+
         for object in &declared[..object_count] {
             let mut status = status_of(object, &owners);
             if status.is_ready() {
-                let published = users.publish(context, object, &mut status).await;
-                if published.is_err() {
-                    let mut failed = object.clone();
-                    note_problem(&mut failed, published)?;
-                    status = status_of(&failed, &owners);
+                let result = users.publish(context, object, &mut status).await;
+                if result.is_err() {
+                    let mut failed_object = object.clone();
+                    note_problem(&mut failed_object, result)?;
+                    status = status_of(&failed_object, &owners);
                 }
             }
             statuses.push((object, status));
         }
-        for (object, status) in &statuses {
-            // Another object may make room.
-            let waits_for_quota = matches!(object.problem, Some(MetadataProblem::QuotaExceeded(_)));
-            if waits_for_quota || !status.is_ready() && status.stalled().is_none() {
-                pending.insert(object.name.clone());
-            }
-        }
-        pending.extend(write_statuses::<K>(context, key, statuses).await?);
-        Ok(pending)
+        Ok(statuses)
     }
 }
 
-/// What each broker group has under these names. Without names, no broker is asked.
+/// Whether an object with this status may become ready without being changed.
+fn needs_retry(object: &DesiredMetadata, status: &MetadataResourceStatus) -> bool {
+    // A change to another object may free some of the quota.
+    let waits_for_quota = matches!(object.problem, Some(MetadataProblem::QuotaExceeded(_)));
+    let is_in_progress = !status.is_ready() && status.stalled().is_none();
+    waits_for_quota || is_in_progress
+}
+
+/// Returns the names whose rows have to be read from the brokers for a pass over `scope`.
+fn names_to_read(
+    kind: MetadataResourceKind,
+    declared: &[DesiredMetadata],
+    recorded: &RecordedNames,
+    users: &UserAccounts,
+    scope: Option<&BTreeSet<String>>,
+) -> BTreeSet<String> {
+    let mut names: BTreeSet<String> = declared.iter().map(|d| d.name.clone()).collect();
+    let is_in_scope = |name: &&String| scope.is_none_or(|scope| scope.contains(*name));
+    names.extend(recorded.names().filter(is_in_scope).cloned());
+    names.extend(users.superseded.iter().cloned());
+    if kind == MetadataResourceKind::User {
+        names.extend(tenants::accounts_to_check(declared));
+    }
+    names
+}
+
+/// Compares users with the accounts that the brokers have. Protects existing accounts from new
+/// tenant users, and notes superseded accounts for deletion.
+fn check_accounts(
+    declared: &mut [DesiredMetadata],
+    users: &mut UserAccounts,
+    brokers: &[BrokerGroupMetadata],
+    recorded: &mut RecordedNames,
+) {
+    let foreign_names = tenants::check_new_users(declared, brokers, &mut recorded.claims);
+    users
+        .superseded
+        .retain(|name| !foreign_names.contains(accounts::split(name).0));
+
+    // A restore may have lost the note about a superseded account, or brought the account back.
+    for table in brokers.iter().flat_map(|broker| &broker.table) {
+        let leftovers = users
+            .superseded
+            .iter()
+            .filter(|name| table.contains_key(*name));
+        recorded.notes.extend(leftovers.cloned());
+    }
+}
+
+/// Reads the rows with these names from each broker group. If `names` is empty, no broker is
+/// queried.
 async fn read_brokers(
     shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
@@ -366,22 +505,28 @@ async fn read_brokers(
     declared: &[DesiredMetadata],
     names: &BTreeSet<String>,
 ) -> Vec<BrokerGroupMetadata> {
-    let Some(status) = cluster.status.as_ref().filter(|_| !names.is_empty()) else {
+    let Some(status) = &cluster.status else {
         return Vec::new();
     };
+    if names.is_empty() {
+        return Vec::new();
+    }
+
     let masters = masters(status);
-    let read = masters
+    let requests = masters
         .iter()
         .map(|(name, master)| read_group(&*shared.brokers, kind, name, master, declared, names));
-    let mut brokers = future::join_all(read).await;
-    // After a failed reconcile, the status has the new generation and the old groups.
-    let is_outdated = status.observed_generation != cluster.metadata.generation
-        || cluster
-            .spec
-            .broker
-            .explicit_group_names()
-            .iter()
-            .any(|name| !masters.contains_key(name.as_str()));
+    let mut brokers = future::join_all(requests).await;
+
+    // The generation alone is not enough: after a failed reconcile, the status has the new
+    // generation, but still the old groups.
+    let lacks_a_group = cluster
+        .spec
+        .broker
+        .explicit_group_names()
+        .iter()
+        .any(|name| !masters.contains_key(name.as_str()));
+    let is_outdated = status.observed_generation != cluster.metadata.generation || lacks_a_group;
     for broker in &mut brokers {
         broker.is_outdated = is_outdated;
         broker.leaves = status

@@ -24,8 +24,8 @@ use super::*;
 use crate::controller::{STALLED_REQUEUE_INTERVAL, secrets};
 use crate::fixtures::{CrashPoint, FakeKube};
 
-/// Brokers by address, each with its topics. Consumer groups take the same way, so one table is
-/// enough.
+/// Fake brokers by address, each with its topics. Consumer groups use the same code path, so one
+/// table is enough.
 #[derive(Clone, Default)]
 struct FakeMetadataAdmin {
     tables: Arc<Mutex<BTreeMap<String, BrokerMetadataTable>>>,
@@ -390,8 +390,8 @@ async fn what_was_deleted_while_nobody_looked_is_found() {
     );
 }
 
-/// The operator dies before or after each of its writes, and the object is deleted then. Its topic
-/// must go anyway.
+/// The operator crashes before or after each of its writes, and the object is then deleted. Its
+/// topic must still be deleted.
 #[tokio::test]
 async fn no_topic_is_forgotten_when_the_operator_dies() {
     for when in [CrashPoint::Before, CrashPoint::After] {
@@ -493,7 +493,7 @@ async fn a_paused_cluster_changes_no_topic() {
     assert!(memory.writes.lock().unwrap().is_empty());
 }
 
-/// Lets the other controller look at the cluster, which now has users.
+/// Runs the cluster controller on the cluster, which now has users.
 async fn with_users(fake: &FakeKube, shared: &Arc<MetadataReconcileContext>) {
     with_security(fake, shared, json!({"authentication": {}})).await;
 }
@@ -574,7 +574,7 @@ async fn a_user_gets_a_secret_and_goes_with_its_object() {
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(row("a", "billing"), Some(expected));
 
-    // Somebody deletes the Secret. Applications still have its password, and so have the brokers.
+    // Somebody deletes the Secret. Applications and brokers still have its password.
     fake.remove("secrets", "billing-rocketmq-user");
     let shared = self::shared(&fake, &memory);
     with_users(&fake, &shared).await;
@@ -662,7 +662,7 @@ async fn nothing_is_deleted_while_restored_objects_arrive() {
             reconcile_once(&fake, &after).await.unwrap();
         }
 
-        // The restored objects take their topics, groups and users along as usual.
+        // Deleting the restored objects deletes their topics, groups and users as usual.
         for (plural, name, _) in &objects {
             fake.remove(plural, name);
         }

@@ -1,8 +1,9 @@
 //! The Secrets of users. Their passwords become settings of accounts in the brokers
 //! ([`operator_core::topics::accounts`]).
 //!
-//! The operator writes one Secret for each user, with addresses and certificates, and a new
-//! password on request. The Secret of `passwordSecretRef` is only read, and is waited for.
+//! The operator writes one Secret for each user, with addresses, certificates and, on request, a
+//! new password. The Secret in `passwordSecretRef` is only read; if it is missing, the user waits
+//! for it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -34,7 +35,7 @@ use crate::error::{Error, KubeResultExt};
 
 /// A Secret is read again after this time, because there is no watch on Secrets.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(120);
-/// Limit of remembered Secrets. When it is reached, all are forgotten and read once more.
+/// Maximum number of cached Secrets. When it is reached, the whole cache is cleared.
 const MAX_CACHE_ENTRIES: usize = 100_000;
 /// The kind that owns the Secret of a user.
 const OWNER_KIND: &str = "RocketUser";
@@ -43,7 +44,7 @@ const OWNER_KIND: &str = "RocketUser";
 /// is read. An object that is created again has another uid.
 type UserSecretKey = (String, String);
 
-/// The Secret of a user. It has no `Debug`, so that it gets into no log.
+/// The Secret of a user. This type does not implement `Debug`, so that it cannot end up in a log.
 #[derive(Clone)]
 struct UserSecret {
     key: UserSecretKey,
@@ -62,17 +63,19 @@ impl UserSecret {
         }
     }
 
-    /// The user's current account, if this Secret has an earlier one. Its password may be revoked.
+    /// Returns the user's current account if this Secret holds an older one, whose password may
+    /// have been revoked.
     fn successor<'a>(&self, user: &'a DesiredMetadata) -> Option<&'a str> {
         let current = user.credentials()?.username.as_str();
         (accounts::split(current).1 > accounts::split(&self.data[USERNAME]).1).then_some(current)
     }
 
+    /// Whether the spec asks for a newer password generation than this Secret has.
     fn lacks_renewal(&self, user: &DesiredMetadata) -> bool {
         user.options.renewal.generation > accounts::split(&self.data[USERNAME]).1
     }
 
-    /// Replaces its content, unless it has changed since it was read.
+    /// Replaces the Secret's content. Fails if the Secret has changed since it was read.
     async fn replace(
         &mut self,
         context: &ReconcileContext,
@@ -84,8 +87,12 @@ impl UserSecret {
             resource_version: self.resource_version.clone(),
             ..metadata
         };
-        let old = self.data.keys();
-        let removed: Vec<&String> = old.filter(|key| !data.contains_key(*key)).collect();
+
+        let removed: Vec<&String> = self
+            .data
+            .keys()
+            .filter(|key| !data.contains_key(*key))
+            .collect();
         let api = api(context, Some(&self.namespace));
         let written = secrets::patch(&api, &self.key.1, &metadata, &data, &removed).await?;
         *self = Self::new(self.key.clone(), &self.namespace, &written);
@@ -103,17 +110,17 @@ impl UserSecretCache {
     }
 
     fn get(&self, key: &UserSecretKey) -> Option<UserSecret> {
-        let known = self.lock();
-        let (at, secret) = known.get(key)?;
-        (at.elapsed() < CACHE_TTL).then(|| secret.clone())
+        let entries = self.lock();
+        let (stored_at, secret) = entries.get(key)?;
+        (stored_at.elapsed() < CACHE_TTL).then(|| secret.clone())
     }
 
     fn insert(&self, secret: &UserSecret) {
-        let mut known = self.lock();
-        if known.len() >= MAX_CACHE_ENTRIES {
-            known.clear();
+        let mut entries = self.lock();
+        if entries.len() >= MAX_CACHE_ENTRIES {
+            entries.clear();
         }
-        known.insert(secret.key.clone(), (Instant::now(), secret.clone()));
+        entries.insert(secret.key.clone(), (Instant::now(), secret.clone()));
     }
 }
 
@@ -122,7 +129,7 @@ enum PasswordOrigin {
     Generated,
     /// From `passwordSecretRef`.
     Provided(String),
-    /// That Secret cannot be used now, and the user has a problem that says why.
+    /// The Secret in `passwordSecretRef` cannot be used now. The user's `problem` says why.
     Unavailable,
 }
 
@@ -144,81 +151,92 @@ impl PasswordOrigin {
 /// A user whose Secret can be used.
 struct PreparedUser {
     secret: UserSecret,
-    /// A new name and password. They get into the Secret when all brokers have them.
+    /// A new account name and password. They are written to the Secret once all brokers have them.
     renewal: Option<SecretData>,
-    /// The account that is in its overlap.
+    /// The previous account, which stays valid during the overlap period after a renewal.
     previous: Option<String>,
 }
 
 /// The accounts of a cluster's users.
 #[derive(Default)]
 pub(super) struct UserAccounts {
-    /// The cluster's first user, and the accounts that are in their overlap.
+    /// The accounts that have no object: the cluster's initial user, and previous accounts during
+    /// their overlap period.
     pub(super) without_object: Vec<DesiredMetadata>,
-    /// The names of all accounts from before a renewal.
+    /// The names of all accounts that a renewal has replaced.
     pub(super) superseded: BTreeSet<String>,
-    /// By [`DesiredMetadata::id`].
+    /// The users whose Secrets can be used, by [`DesiredMetadata::id`].
     prepared: HashMap<(String, String), PreparedUser>,
 }
 
 impl UserAccounts {
-    /// Gives `users` the names and passwords of their accounts. Makes the Secrets that are missing.
+    /// Gives `users` the names and passwords of their accounts, and creates the missing Secrets.
     pub(super) async fn prepare(
         shared: &MetadataReconcileContext,
         cluster: &RocketCluster,
         users: &mut [DesiredMetadata],
     ) -> Result<Self, Error> {
-        let mut source = UserSecretReconciler {
+        let mut reconciler = UserSecretReconciler {
             shared,
             cluster,
             namespace: cluster.namespace().unwrap_or_default(),
             ca: None,
         };
-        let mut found = Self::default();
-        found.without_object.extend(source.initial_user().await?);
+        let mut user_accounts = Self::default();
+        user_accounts
+            .without_object
+            .extend(reconciler.initial_user().await?);
         if !users.is_empty() {
-            source.ca = source.read_ca().await?;
+            reconciler.ca = reconciler.read_ca().await?;
         }
-        let all = [&*users, &found.without_object[..]].concat();
-        let owners = topics::owners(&all);
-        let mut current = HashMap::new();
+
+        let all_users = [&*users, &user_accounts.without_object[..]].concat();
+        let owners = topics::owners(&all_users);
+        let mut current_accounts = HashMap::new();
         for user in users.iter_mut() {
-            // An object that does not count gets no Secret.
+            // If several objects have the same name, only the one that takes effect gets a Secret.
             if owners[&*user.name].id() == user.id() && !user.is_placeholder {
-                current.insert(user.name.clone(), found.add(&source, user).await?);
+                current_accounts.insert(
+                    user.name.clone(),
+                    user_accounts.add(&reconciler, user).await?,
+                );
             }
         }
+
         for user in users {
-            if let Some(account) = current.get(&user.name) {
+            if let Some(account) = current_accounts.get(&user.name) {
                 user.name.clone_from(account);
             }
         }
-        Ok(found)
+        Ok(user_accounts)
     }
 
-    /// Returns the name of the user's current account.
+    /// Loads and updates the Secret of a user, and adds the user's accounts. Returns the name of
+    /// the current account.
     async fn add(
         &mut self,
-        source: &UserSecretReconciler<'_>,
+        reconciler: &UserSecretReconciler<'_>,
         user: &mut DesiredMetadata,
     ) -> Result<String, Error> {
-        let origin = source.password_origin(user).await;
-        let origin = note_problem(user, origin)?.unwrap_or(PasswordOrigin::Unavailable);
-        let loaded = source.load(user, &origin).await;
-        let Some(mut secret) = note_problem(user, loaded)?.flatten() else {
-            // Its accounts stay as they are.
-            let known = user.credentials().map(|known| &known.username);
-            let account = known.unwrap_or(&user.name).clone();
+        let origin_result = reconciler.password_origin(user).await;
+        let origin = note_problem(user, origin_result)?.unwrap_or(PasswordOrigin::Unavailable);
+        let load_result = reconciler.load(user, &origin).await;
+        let Some(mut secret) = note_problem(user, load_result)?.flatten() else {
+            // Without a usable Secret, the user's accounts stay as they are.
+            let applied_account = user.credentials().map(|credentials| &credentials.username);
+            let account = applied_account.unwrap_or(&user.name).clone();
             let previous = user.previous_account(&account, &now());
             self.without_object
                 .extend(previous.map(|name| user.for_account(&name)));
             return Ok(account);
         };
-        let updated = source.update(user, &mut secret, &origin).await;
-        let renewal = note_problem(user, updated)?.flatten();
+
+        let update_result = reconciler.update(user, &mut secret, &origin).await;
+        let renewal = note_problem(user, update_result)?.flatten();
         let data = renewal.as_ref().unwrap_or(&secret.data);
         let account = data[USERNAME].clone();
         user.set_password(&data[PASSWORD]);
+
         let previous = match renewal {
             Some(_) => Some(secret.data[USERNAME].clone()),
             None => user.previous_account(&account, &now()),
@@ -226,6 +244,7 @@ impl UserAccounts {
         self.without_object
             .extend(previous.as_ref().map(|name| user.for_account(name)));
         self.superseded.extend(accounts::predecessors(&account));
+
         let prepared = PreparedUser {
             secret,
             renewal,
@@ -245,12 +264,14 @@ impl UserAccounts {
         let Some(mut prepared) = self.prepared.remove(&user.id()) else {
             return Ok(());
         };
+
         let secret = &mut prepared.secret;
         if let Some(renewal) = prepared.renewal {
             let data = secret.data.clone().into_iter().chain(renewal).collect();
             let metadata = ObjectMeta::default();
             secret.replace(context, metadata, data).await?;
         }
+
         status.credentials = Some(user.applied_credentials(prepared.previous.as_deref(), &now()));
         let name = secret.key.1.clone();
         let is_bindable = secret.data.contains_key(BINDING_TYPE);
@@ -259,8 +280,9 @@ impl UserAccounts {
     }
 }
 
-/// Makes an error that only a person can end the problem of this user, so that the others go on.
-/// So does any error in the namespace of a tenant.
+/// Stores an error in `user.problem` and returns `None`, so that the other users can proceed. This
+/// applies to errors that only a person can resolve, and to any error in a tenant's namespace.
+/// Other errors are propagated.
 pub(super) fn note_problem<T>(
     user: &mut DesiredMetadata,
     result: Result<T, Error>,
@@ -278,10 +300,11 @@ pub(super) fn note_problem<T>(
     }
 }
 
+/// Reads, creates and updates the Secrets of one cluster's users.
 struct UserSecretReconciler<'a> {
     shared: &'a MetadataReconcileContext,
     cluster: &'a RocketCluster,
-    /// That of the cluster. The Secrets of a user are in its own.
+    /// The cluster's namespace. The Secrets of a user are in the user's own namespace.
     namespace: String,
     /// The operator's own CA, if the cluster uses it.
     ca: Option<SecretData>,
@@ -293,10 +316,13 @@ impl UserSecretReconciler<'_> {
     }
 
     async fn get(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Error> {
-        let found = self.api(namespace).get_opt(name).await;
-        found.during(|| format!("read Secret {name}"))
+        self.api(namespace)
+            .get_opt(name)
+            .await
+            .during(|| format!("read Secret {name}"))
     }
 
+    /// Reads the Secret of the operator's own CA, if the cluster uses that CA.
     async fn read_ca(&self) -> Result<Option<SecretData>, Error> {
         let security = self.cluster.spec.security.as_ref();
         match security.and_then(|security| security.tls.as_ref()) {
@@ -311,43 +337,53 @@ impl UserSecretReconciler<'_> {
         }
     }
 
-    /// The other controller makes its Secret, and reports what is wrong with it.
+    /// Returns the cluster's initial user, if its Secret exists and is valid. The RocketCluster
+    /// controller creates that Secret, and reports any problem with it.
     async fn initial_user(&self) -> Result<Option<DesiredMetadata>, Error> {
         let cache = &self.shared.context.passwords;
         let name = names::admin_secret(&self.cluster.name_any());
         let key = (self.cluster.uid().unwrap_or_default(), name.clone());
+
         let secret = match cache.get(&key) {
             Some(cached) => Some(cached),
             None => self
                 .get(&self.namespace, &name)
                 .await?
-                .map(|found| UserSecret::new(key, &self.namespace, &found))
-                .filter(|found| security::check_user(&found.data).is_ok())
-                .inspect(|found| cache.insert(found)),
+                .map(|secret| UserSecret::new(key, &self.namespace, &secret))
+                .filter(|secret| security::check_user(&secret.data).is_ok())
+                .inspect(|secret| cache.insert(secret)),
         };
-        Ok(secret.map(|found| initial_user(&name, &found.data[USERNAME], &found.data[PASSWORD])))
+        Ok(
+            secret
+                .map(|secret| initial_user(&name, &secret.data[USERNAME], &secret.data[PASSWORD])),
+        )
     }
 
+    /// Finds out where the password of a user comes from. If the Secret or its key is missing, this
+    /// also sets `user.problem`.
     async fn password_origin(&self, user: &mut DesiredMetadata) -> Result<PasswordOrigin, Error> {
         let Some(PasswordSecretReference { name, key }) = &user.password_secret else {
             return Ok(PasswordOrigin::Generated);
         };
+
         let cache = &self.shared.context.passwords;
         let cache_key = (
             user.uid.clone().unwrap_or_default(),
             format!("{name}/{key}"),
         );
-        // A renewal must get the password that is in the Secret by now.
+
+        // During a renewal the cache is bypassed, because the renewal must get the latest password.
         let generation = user.options.renewal.generation;
         let is_settled = user
             .credentials()
-            .is_some_and(|known| accounts::split(&known.username).1 >= generation);
-        if let Some(cached) = cache.get(&cache_key).filter(|_| is_settled) {
+            .is_some_and(|credentials| accounts::split(&credentials.username).1 >= generation);
+        if is_settled && let Some(cached) = cache.get(&cache_key) {
             return Ok(PasswordOrigin::Provided(cached.data[key].clone()));
         }
-        let missing = match self.get(&user.namespace, name).await? {
-            Some(found) => {
-                let mut secret = UserSecret::new(cache_key, &user.namespace, &found);
+
+        let complaint = match self.get(&user.namespace, name).await? {
+            Some(live_secret) => {
+                let mut secret = UserSecret::new(cache_key, &user.namespace, &live_secret);
                 secret.data.retain(|other, _| other == key);
                 match security::credential(&secret.data, key) {
                     Ok(password) => {
@@ -360,13 +396,13 @@ impl UserSecretReconciler<'_> {
             }
             None => "does not exist".to_owned(),
         };
-        let message = format!("the Secret {name} of spec.passwordSecretRef {missing}");
+        let message = format!("the Secret {name} of spec.passwordSecretRef {complaint}");
         user.problem = Some(MetadataProblem::WaitsForSecret(message));
         Ok(PasswordOrigin::Unavailable)
     }
 
-    /// The Secret that the operator writes for a user. It is made if it does not exist, unless
-    /// there is no password for it.
+    /// Returns the Secret that the operator writes for a user, after creating it if it does not
+    /// exist. Returns `None` if it would have to be created, but there is no password for it.
     async fn load(
         &self,
         user: &DesiredMetadata,
@@ -375,36 +411,18 @@ impl UserSecretReconciler<'_> {
         let context = &*self.shared.context;
         let name = user.secret.clone().unwrap_or_default();
         let key = (user.uid.clone().unwrap_or_default(), name.clone());
-        // A renewal must not replace a password that is in the Secret by now.
-        let cached = context.passwords.get(&key);
+
+        // During a renewal the cache is bypassed, so that a password that has reached the Secret in
+        // the meantime is not replaced.
         let is_current = |s: &UserSecret| !s.lacks_renewal(user) && s.successor(user).is_none();
-        if let Some(cached) = cached.filter(is_current) {
+        if let Some(cached) = context.passwords.get(&key).filter(is_current) {
             return Ok(Some(cached));
         }
-        let secret = match self.get(&user.namespace, &name).await? {
-            Some(found) if found.labels().get(LABEL_CLUSTER) != Some(&self.cluster.name_any()) => {
-                let problem = "the operator writes only Secrets that it has made: name another one in spec.bindingSecretRef, and one with your own password in spec.passwordSecretRef";
-                return Err(secrets::unusable(&name, &problem));
-            }
-            Some(found) => {
-                let mut secret = UserSecret::new(key, &user.namespace, &found);
-                if self.is_leftover(&found, user).await? {
-                    let Some((metadata, data)) = self.build(user, &name, origin).await? else {
-                        return Ok(None);
-                    };
-                    secret.replace(context, metadata, data).await?;
-                }
-                secret
-            }
-            None => {
-                let Some((metadata, data)) = self.build(user, &name, origin).await? else {
-                    return Ok(None);
-                };
-                secrets::create(&self.api(&user.namespace), metadata, secrets::BASIC, data).await?;
-                let made = self.get(&user.namespace, &name).await?.unwrap_or_default();
-                UserSecret::new(key, &user.namespace, &made)
-            }
+
+        let Some(secret) = self.read_or_create(user, key, origin).await? else {
+            return Ok(None);
         };
+
         let username = secret.data.get(USERNAME);
         let generation = username.map_or(1, |account| accounts::split(account).1);
         security::check_user_named(&accounts::name(&user.name, generation), &secret.data)
@@ -413,7 +431,44 @@ impl UserSecretReconciler<'_> {
             let problem = format!("its account was replaced by {current}: delete the Secret");
             return Err(secrets::unusable(&name, &problem));
         }
+
         context.passwords.insert(&secret);
+        Ok(Some(secret))
+    }
+
+    /// Reads the Secret of a user from the API server. Creates it if it is missing, and replaces
+    /// its content if it is left over from a deleted user. Returns `None` if there is no password
+    /// for that.
+    async fn read_or_create(
+        &self,
+        user: &DesiredMetadata,
+        key: UserSecretKey,
+        origin: &PasswordOrigin,
+    ) -> Result<Option<UserSecret>, Error> {
+        let namespace = &user.namespace;
+        let name = key.1.clone();
+
+        let Some(existing) = self.get(namespace, &name).await? else {
+            let Some((metadata, data)) = self.build(user, &name, origin).await? else {
+                return Ok(None);
+            };
+            secrets::create(&self.api(namespace), metadata, secrets::BASIC, data).await?;
+            let created = self.get(namespace, &name).await?.unwrap_or_default();
+            return Ok(Some(UserSecret::new(key, namespace, &created)));
+        };
+
+        if existing.labels().get(LABEL_CLUSTER) != Some(&self.cluster.name_any()) {
+            let problem = "the operator writes only Secrets that it has created: name another one in spec.bindingSecretRef, and put a Secret with your own password in spec.passwordSecretRef";
+            return Err(secrets::unusable(&name, &problem));
+        }
+
+        let mut secret = UserSecret::new(key, namespace, &existing);
+        if self.is_leftover(&existing, user).await? {
+            let Some((metadata, data)) = self.build(user, &name, origin).await? else {
+                return Ok(None);
+            };
+            secret.replace(&self.shared.context, metadata, data).await?;
+        }
         Ok(Some(secret))
     }
 
@@ -426,15 +481,18 @@ impl UserSecretReconciler<'_> {
         if owner.kind != OWNER_KIND || uid == user.uid.as_ref() {
             return Ok(false);
         }
+
         let users = api::<RocketUser>(&self.shared.context, Some(&user.namespace));
-        let found = users.get_metadata_opt(&owner.name).await;
-        let found = found.during(|| format!("read RocketUser {}", owner.name))?;
-        Ok(found.is_none_or(|found| {
-            found.metadata.uid.as_ref() != uid || found.metadata.deletion_timestamp.is_some()
+        let live_owner = users
+            .get_metadata_opt(&owner.name)
+            .await
+            .during(|| format!("read RocketUser {}", owner.name))?;
+        Ok(live_owner.is_none_or(|object| {
+            object.metadata.uid.as_ref() != uid || object.metadata.deletion_timestamp.is_some()
         }))
     }
 
-    /// A new Secret for a user, if there is a password for it.
+    /// Builds a new Secret for a user. Returns `None` if there is no password for it.
     async fn build(
         &self,
         user: &DesiredMetadata,
@@ -444,6 +502,7 @@ impl UserSecretReconciler<'_> {
         let Some(mut data) = origin.new_account(user)? else {
             return Ok(None);
         };
+
         let cluster = self.cluster.name_any();
         let labels = [(LABEL_CLUSTER, &*cluster), (LABEL_MANAGED_BY, MANAGED_BY)];
         let owner = user.uid.clone().map(|uid| OwnerReference {
@@ -461,16 +520,21 @@ impl UserSecretReconciler<'_> {
             owner_references: owner.map(|owner| vec![owner]),
             ..ObjectMeta::default()
         };
+
         // If somebody has deleted the Secret, applications still use the password that the brokers
-        // have. No object gets one that it has not given to all of them.
-        if let Some(known) = user.credentials() {
-            let current = self.password(&known.username).await.map_err(|why| {
-                let problem = format!("it is gone, and no broker tells its password: {why}");
+        // have, so it is recovered from them. This is done only for an account that this object has
+        // itself put on all brokers, as its status shows.
+        if let Some(credentials) = user.credentials() {
+            let recovered = self.password(&credentials.username).await.map_err(|why| {
+                let problem = format!(
+                    "it was deleted, and its password cannot be recovered from any broker: {why}"
+                );
                 secrets::unusable(name, &problem)
             })?;
-            data.insert(USERNAME.to_owned(), known.username.clone());
-            data.extend(current.map(|password| (PASSWORD.to_owned(), password)));
+            data.insert(USERNAME.to_owned(), credentials.username.clone());
+            data.extend(recovered.map(|password| (PASSWORD.to_owned(), password)));
         }
+
         // `update` reports why a certificate is missing.
         self.add_connection(user, &mut data).ok();
         Ok(Some((metadata, data)))
@@ -487,6 +551,7 @@ impl UserSecretReconciler<'_> {
         let name = secret.key.1.clone();
         let mut data = secret.data.clone();
         let mut renewal = None;
+
         match (origin, secret.lacks_renewal(user)) {
             (PasswordOrigin::Provided(password), true) if *password == data[PASSWORD] => {
                 let message = "spec.passwordRenewal waits for another password in the Secret of spec.passwordSecretRef";
@@ -498,56 +563,62 @@ impl UserSecretReconciler<'_> {
             }
             (_, false) => {}
         }
-        // A revocation does not wait for brokers that are away.
+
+        // Without an overlap period, the old password is revoked at once, so the Secret does not
+        // wait for brokers that are unavailable.
         if !user.options.has_overlap() {
             data.extend(renewal.take().into_iter().flatten());
         }
-        let certified = self.add_connection(user, &mut data);
+
+        let certificate_result = self.add_connection(user, &mut data);
         if data != secret.data {
             let context = &*self.shared.context;
             let metadata = ObjectMeta::default();
             secret.replace(context, metadata, data).await?;
         }
-        certified.map_err(|problem| secrets::unusable(&name, &problem))?;
+        certificate_result.map_err(|problem| secrets::unusable(&name, &problem))?;
         Ok(renewal)
     }
 
-    /// Sets the addresses, the CAs and the client certificate. An error says why the last one
-    /// cannot be issued; the others are set anyway.
+    /// Sets the addresses, the trusted CAs and the client certificate in `data`. An error says why
+    /// the certificate cannot be issued; the other values are set anyway.
     fn add_connection(&self, user: &DesiredMetadata, data: &mut SecretData) -> Result<(), String> {
         let cluster = self.cluster.name_any();
-        let seconds = now().0.as_second();
+        let now_seconds = now().0.as_second();
         data.extend(security::binding(self.cluster.status.as_ref()));
+
         let issued = match &self.ca {
             _ if !user.options.client_certificate => {
                 data.remove(CERTIFICATE);
                 data.remove(PRIVATE_KEY);
                 Ok(())
             }
-            Some(ca) if secrets::is_current(ca, data, seconds) => Ok(()),
-            Some(ca) => security::issue_client_certificate(&cluster, &user.name, ca, seconds)
+            Some(ca) if secrets::is_current(ca, data, now_seconds) => Ok(()),
+            Some(ca) => security::issue_client_certificate(&cluster, &user.name, ca, now_seconds)
                 .map(|issued| data.extend(issued))
                 .map_err(|error| format!("the CA cannot sign a client certificate: {error}")),
             None => Err(format!(
                 "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster} spec.security.tls without secretRef"
             )),
         };
+
         // While the servers move to another TLS Secret, clients trust what the operator trusts.
-        let in_use = self.shared.context.clients.trust(&self.namespace, &cluster);
-        let own = self.ca.as_ref().map(authority::trust_bundle);
-        match security::merge_bundles(own.into_iter().chain(in_use)) {
+        let cas_in_use = self.shared.context.clients.trust(&self.namespace, &cluster);
+        let own_cas = self.ca.as_ref().map(authority::trust_bundle);
+        match security::merge_bundles(own_cas.into_iter().chain(cas_in_use)) {
             Some(trusted) => data.insert(CA_CERTIFICATE.to_owned(), trusted),
             None => data.remove(CA_CERTIFICATE),
         };
         issued
     }
 
-    /// The password that the brokers have for an account. An error if none has one and not all were
-    /// asked.
+    /// Returns the password that the brokers have for an account. It is an error if none of them
+    /// has returned one and some could not be queried.
     async fn password(&self, account: &str) -> Result<Option<String>, String> {
         let status = self.cluster.status.clone().unwrap_or_default();
         let names = BTreeSet::from([account.to_owned()]);
-        let mut failed = None;
+        let mut last_failure = None;
+
         for master in masters(&status).into_values() {
             let table = match master {
                 Ok(address) => self
@@ -558,19 +629,20 @@ impl UserSecretReconciler<'_> {
                     .map_err(|error| error.to_string()),
                 Err(why) => Err(why),
             };
+
             match table {
                 Ok(rows) => {
-                    let row = rows
-                        .get(account)
-                        .and_then(|row| row.as_user()?.info.password.as_deref());
-                    // A restore leaves those empty that it cannot decrypt.
-                    if let Some(password) = row.filter(|password| !password.is_empty()) {
+                    let password_field = rows.get(account).and_then(|password_field| {
+                        password_field.as_user()?.info.password.as_deref()
+                    });
+                    // A restore leaves a password empty if it cannot decrypt it.
+                    if let Some(password) = password_field.filter(|password| !password.is_empty()) {
                         return Ok(Some(password.to_owned()));
                     }
                 }
-                Err(why) => failed = Some(why),
+                Err(why) => last_failure = Some(why),
             }
         }
-        failed.map_or(Ok(None), Err)
+        last_failure.map_or(Ok(None), Err)
     }
 }

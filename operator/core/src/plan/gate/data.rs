@@ -1,4 +1,5 @@
-//! Nothing is deleted that is still needed, and nothing on old or foreign evidence.
+//! The gate's rules for data. The operator deletes no data that is still needed, and none based on
+//! stale reports or on reports about another object.
 
 use super::{SafetyGate, StepBlocker, StepRisk};
 use crate::api::{BrokerStatusRole, VolumeRetentionPolicy};
@@ -16,34 +17,39 @@ use crate::plan::{
 };
 use crate::validate::{BrokerGroupCloseReason, FailoverStage};
 
-fn is_being_deleted(pod: &str) -> String {
+fn claim_deletion_message(pod: &str) -> String {
     format!("the claim {CLAIM}-{pod} is being deleted")
 }
 
+/// Checks that the brokers with these ordinals have caught up. The reason in the error is a
+/// condition, as in [`SafetyGate::can_spare_slave`].
+fn have_caught_up(group: &ObservedBrokerGroup, ordinals: &[i32]) -> Result<(), StepBlocker> {
+    match group.first_behind(ordinals) {
+        Some(lagging_pod) => StepRisk::LastCopy.waits(format!("{lagging_pod} has caught up")),
+        None => Ok(()),
+    }
+}
+
 impl SafetyGate<'_> {
-    /// All brokers of the group take no messages, none has arrived for a while, and all are read.
+    /// Checks that a group is drained: none of its brokers accepts messages, no message has arrived
+    /// for a while, and all messages have been consumed.
     pub(super) fn is_drained(&self, group: i32) -> Result<(), StepBlocker> {
         let is_open = |pod: &&ObservedPod| {
-            let permission = pod.server.as_ref().map(|s| s.values.get(PERMISSION));
-            names::group_of(&pod.name) == Some(group)
-                && permission.is_some_and(|now| now.is_none_or(|now| now != PERM_READ_ONLY))
+            let accepts_messages = pod.server.as_ref().is_some_and(|server| {
+                server
+                    .values
+                    .get(PERMISSION)
+                    .is_none_or(|permission| permission != PERM_READ_ONLY)
+            });
+            names::group_of(&pod.name) == Some(group) && accepts_messages
         };
-        if let Some(open) = self.observed.pods.iter().find(is_open) {
-            return StepRisk::LastCopy.waits(format!("{} still takes messages", open.name));
+        if let Some(open_pod) = self.observed.pods.iter().find(is_open) {
+            return StepRisk::LastCopy.waits(format!("{} still takes messages", open_pod.name));
         }
-        // A master on an empty volume has begun a new log, which its slaves refuse.
-        let slaves = self
-            .group(group)
-            .filter(|_| !self.cluster.elects_master(group));
-        let mut slaves = slaves.iter().flat_map(|own| own.brokers.iter().skip(1));
-        if let Some(slave) = slaves.find(|own| {
-            own.in_sync == Some(false)
-                && self.observed.has_used_volume(&own.pod)
-                && !self.observed.pod(&own.pod).is_some_and(|pod| pod.ignored)
-        }) {
+
+        if let Some(slave) = self.diverged_slave(group) {
             return StepRisk::LastCopy.waits(format!(
-                "{} is not in sync, and may have messages that its master lacks",
-                slave.pod
+                "{slave} is not in sync, and may have messages that its master lacks"
             ));
         }
         if !readers::uncounted(self.cluster, self.inventories(), group).is_empty() {
@@ -52,29 +58,49 @@ impl SafetyGate<'_> {
                 self.name(group)
             ));
         }
+
         match remaining_backlog(self.cluster, self.observed, group) {
             None => StepRisk::LastCopy.waits(format!(
-                "the master of {} does not tell what it still has",
+                "the master of {} does not report its unread messages",
                 self.name(group)
             )),
-            Some(left) if left.is_quiet() && left.messages() == 0 => Ok(()),
+            Some(backlog) if backlog.is_quiet() && backlog.messages() == 0 => Ok(()),
             Some(_) => StepRisk::UnreadMessages.waits("it may have unread messages"),
         }
     }
 
-    /// The group has never taken messages, and its master, if it runs, knows of none.
+    /// Returns the pod of a slave that may have messages which its fixed master lacks. That happens
+    /// when a master starts a new log on an empty volume, and its slaves refuse to follow it.
+    fn diverged_slave(&self, group: i32) -> Option<&str> {
+        if self.cluster.elects_master(group) {
+            return None;
+        }
+
+        let mut slaves = self.group(group)?.brokers.iter().skip(1);
+        let slave = slaves.find(|slave| {
+            slave.in_sync == Some(false)
+                && self.observed.has_used_volume(&slave.pod)
+                && !self.observed.pod(&slave.pod).is_some_and(|pod| pod.ignored)
+        })?;
+        Some(slave.pod.as_str())
+    }
+
+    /// Checks that a group has never accepted messages, and that its master, if it runs, reports
+    /// none.
     pub(super) fn was_never_open(&self, group: i32) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
         if recorded_close_reason(cluster, observed, group) == Some(BrokerGroupCloseReason::New)
-            && remaining_backlog(cluster, observed, group).is_none_or(|left| left.messages() == 0)
+            && remaining_backlog(cluster, observed, group)
+                .is_none_or(|backlog| backlog.messages() == 0)
         {
             return Ok(());
         }
         StepRisk::UnreadMessages.waits("it may have unread messages")
     }
 
-    /// The user has given up this very loss of the group, and it is more than a restart.
+    /// Checks that the user has declared the group lost during its current outage, and that its
+    /// master has been absent for longer than a restart takes.
     pub(super) fn is_given_up(&self, group: i32) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
@@ -84,110 +110,134 @@ impl SafetyGate<'_> {
         if is_gone && lost::entry(cluster, observed, group) == LostBrokerGroupEntry::Current {
             return Ok(());
         }
-        StepRisk::UnreadMessages.waits("it is not given up")
+        StepRisk::UnreadMessages.waits("it has not been declared lost")
     }
 
-    /// The brokers that stay have everything, and the master does not need this slave. The reason
-    /// completes "it goes when".
+    /// Checks that the last broker of a group can be removed: the remaining brokers have every
+    /// message, and the master does not need it.
+    ///
+    /// The reason in the error is a condition. It completes a sentence of the form "the pod is
+    /// removed when ...".
     pub(super) fn can_spare_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
-        let cluster = self.cluster;
-        let observed = self.observed;
-        let caught_up = |staying: &[i32]| match group.first_behind(staying) {
-            Some(behind) => StepRisk::LastCopy.waits(format!("{behind} has caught up")),
-            None => Ok(()),
+        let Some(failover) = &group.failover else {
+            return self.can_spare_fixed_slave(group);
         };
-        if let Some(failover) = &group.failover {
-            let staying = Vec::from_iter(0..cluster.broker.replicas_per_group);
-            caught_up(&staying)?;
-            let master = group.master.as_deref().and_then(names::ordinal_of);
-            return if master.is_some_and(|master| !staying.contains(&master)) {
-                StepRisk::LastWritableQueue.waits("a broker that stays is the master")
-            } else if failover.has_controller {
-                Ok(())
-            } else {
-                StepRisk::Quorum.waits("the master reaches a majority of the name servers")
-            };
-        }
-        let set = names::broker_group(&cluster.name, group.group);
-        let master = names::broker_pod(&cluster.name, group.group, 0);
-        let (Some(pod), Some(revision)) = (
-            observed.pod(&master).filter(|pod| !pod.terminating),
-            target_revision(observed.stateful_set(&set)),
-        ) else {
-            return StepRisk::LastCopy.waits(format!("{master} is there"));
-        };
-        // While the master still waits for a copy of each message, its last slave must stay.
-        let (objects, _) = build_effective(cluster, observed);
-        if pod.server.is_none() || outdated(&objects, pod, &revision).is_some() {
-            let why = format!("{master} runs with its new settings");
-            return StepRisk::LastWritableQueue.waits(why);
-        }
-        // After the loss of its volume, it copies the log from a slave before it is ready.
-        if !pod.ready {
-            return StepRisk::LastCopy.waits(format!("{master} is ready"));
-        }
-        let staying = cluster.broker.replicas_per_group;
-        // If no slave stays, one that runs and does not follow may have the only copy.
-        let refuses_master = |ordinal: &i32| {
-            let pod = observed.pod(&names::broker_pod(&cluster.name, group.group, *ordinal));
-            staying == 1
-                && pod.is_some_and(|pod| pod.server.is_some() && !pod.ready && !pod.ignored)
-        };
-        let leaving = (staying..cluster.broker.replicas(group.group)).filter(refuses_master);
-        caught_up(&Vec::from_iter((1..staying).chain(leaving)))
-    }
 
-    /// While failover is turned off, a slave gets its fixed role only under the first broker.
-    /// Otherwise it may be the one that has the last messages.
-    pub(super) fn keeps_last_master(&self, wanted: &DesiredPod) -> Result<(), StepBlocker> {
-        let first = names::broker_pod(&self.cluster.name, wanted.group, 0);
-        if self.cluster.failover.stage(wanted.group) == FailoverStage::Leaving
-            && self
-                .group(wanted.group)
-                .is_none_or(|group| group.master.as_ref() != Some(&first))
-        {
-            return StepRisk::LastCopy.waits(format!("{first} is not the master"));
+        let staying_ordinals = Vec::from_iter(0..self.cluster.broker.replicas_per_group);
+        have_caught_up(group, &staying_ordinals)?;
+
+        let master_ordinal = group.master.as_deref().and_then(names::ordinal_of);
+        if master_ordinal.is_some_and(|ordinal| !staying_ordinals.contains(&ordinal)) {
+            return StepRisk::LastWritableQueue.waits("one of the remaining brokers is the master");
+        }
+        if !failover.has_controller {
+            return StepRisk::Quorum.waits("the master reaches a majority of the name servers");
         }
         Ok(())
     }
 
-    /// What is lost with the volume of a stranded pod; `None` if a master has everything.
-    pub(in crate::plan) fn loss_with_volume(&self, wanted: &DesiredPod) -> Option<String> {
-        let group = self.group(wanted.group);
-        let group = group.filter(|_| wanted.component == ClusterComponent::Broker)?;
+    /// Implements [`Self::can_spare_slave`] for a group with fixed roles.
+    fn can_spare_fixed_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
+        let cluster = self.cluster;
+        let observed = self.observed;
+        let set = names::broker_group(&cluster.name, group.group);
+        let master = names::broker_pod(&cluster.name, group.group, 0);
+
+        let master_pod = observed.pod(&master).filter(|pod| !pod.terminating);
+        let Some((master_pod, revision)) =
+            master_pod.zip(target_revision(observed.stateful_set(&set)))
+        else {
+            return StepRisk::LastCopy.waits(format!("{master} is running"));
+        };
+
+        // With its old settings, the master may still wait for a slave to acknowledge each message.
+        let (objects, _) = build_effective(cluster, observed);
+        if master_pod.server.is_none() || outdated(&objects, master_pod, &revision).is_some() {
+            let why = format!("{master} runs with its new settings");
+            return StepRisk::LastWritableQueue.waits(why);
+        }
+
+        // A master that has lost its volume copies the log from a slave before it becomes ready.
+        if !master_pod.ready {
+            return StepRisk::LastCopy.waits(format!("{master} is ready"));
+        }
+
+        // The remaining slaves must have caught up. If no slave remains, so must each slave that
+        // runs but does not follow the master, because it may have the only copy of some messages.
+        let desired_size = cluster.broker.replicas_per_group;
+        let refuses_master = |ordinal: &i32| {
+            let pod = observed.pod(&names::broker_pod(&cluster.name, group.group, *ordinal));
+            pod.is_some_and(|pod| pod.server.is_some() && !pod.ready && !pod.ignored)
+        };
+        let mut ordinals = Vec::from_iter(1..desired_size);
+        if desired_size == 1 {
+            ordinals.extend((1..cluster.broker.replicas(group.group)).filter(refuses_master));
+        }
+        have_caught_up(group, &ordinals)
+    }
+
+    /// Checks that, while failover is being turned off, a slave gets its fixed role only if the
+    /// first broker is the master. Otherwise that slave may be the broker that has the latest
+    /// messages.
+    pub(super) fn keeps_last_master(&self, desired: &DesiredPod) -> Result<(), StepBlocker> {
+        let first_broker = names::broker_pod(&self.cluster.name, desired.group, 0);
+        if self.cluster.failover.stage(desired.group) == FailoverStage::Leaving
+            && self
+                .group(desired.group)
+                .is_none_or(|group| group.master.as_ref() != Some(&first_broker))
+        {
+            return StepRisk::LastCopy.waits(format!("{first_broker} is not the master"));
+        }
+        Ok(())
+    }
+
+    /// Describes what is lost with the volume of a stranded pod. Returns `None` if a master has
+    /// every message, or if the pod is a name server.
+    pub(in crate::plan) fn loss_with_volume(&self, desired: &DesiredPod) -> Option<String> {
+        if desired.component != ClusterComponent::Broker {
+            return None;
+        }
+        let group = self.group(desired.group)?;
         let master = group.master.as_ref().and_then(|pod| self.observed.pod(pod));
         if master.is_some_and(|pod| pod.ready) {
             return None;
         }
+
         let mut pods = group.brokers.iter().map(|b| self.observed.pod(&b.pod));
-        let what = if pods.all(|pod| pod.is_some_and(ObservedPod::is_stranded)) {
+        let lost_messages = if pods.all(|pod| pod.is_some_and(ObservedPod::is_stranded)) {
             "all its messages"
         } else {
             "the messages that its other brokers lack"
         };
-        Some(format!("{} loses {what}", group.name))
+        Some(format!("{} loses {lost_messages}", group.name))
     }
 
-    /// A volume that is out of reach has nothing of its own, or the user accepts the loss.
+    /// Checks that an unreachable volume holds no message that exists nowhere else, or that the
+    /// user accepts the loss.
     pub(super) fn is_loss_accepted(
         &self,
-        wanted: &DesiredPod,
+        desired: &DesiredPod,
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
-        match self.loss_with_volume(wanted).filter(|_| !pod.accepts_loss) {
+        if pod.accepts_loss {
+            return Ok(());
+        }
+        match self.loss_with_volume(desired) {
             Some(loss) => StepRisk::LastCopy.waits(format!(
-                "{loss}, which {ANNOTATION_REBUILD}={REBUILD_ACCEPT_LOSS} accepts"
+                "{loss}; set {ANNOTATION_REBUILD}={REBUILD_ACCEPT_LOSS} to accept that"
             )),
             None => Ok(()),
         }
     }
 
-    /// A pod that keeps a deleted claim ends only when it could get an empty volume.
-    pub(super) fn keeps_claim(&self, wanted: &DesiredPod) -> Result<(), StepBlocker> {
-        let Some((pod, _)) = self.observed.claim_holder(&wanted.pod) else {
+    /// Checks that stopping a pod deletes no needed volume. If the pod's claim is being deleted,
+    /// only the pod keeps it alive, so the pod may stop only if it could safely get an empty
+    /// volume.
+    pub(super) fn keeps_claim(&self, desired: &DesiredPod) -> Result<(), StepBlocker> {
+        let Some((pod, _)) = self.observed.claim_holder(&desired.pod) else {
             return Ok(());
         };
-        self.can_spare_volume(wanted, pod).or_else(|blocker| {
+        self.can_spare_volume(desired, pod).or_else(|blocker| {
             StepRisk::LastCopy.waits(format!(
                 "the claim {CLAIM}-{} is being deleted, and its pod is left running to keep it: {}",
                 pod.name, blocker.why
@@ -195,17 +245,17 @@ impl SafetyGate<'_> {
         })
     }
 
-    /// No pod of a StatefulSet keeps a deleted claim. The other pods count, too: they have the
-    /// copies that will be left.
+    /// Checks that no pod of a StatefulSet keeps a terminating claim alive. Such a claim also
+    /// blocks stopping the other pods, because they have the copies that will remain.
     pub(super) fn keeps_claims(&self, set: &str) -> Result<(), StepBlocker> {
         let mut pods = self.observed.claims.keys();
         pods.find(|pod| self.observed.claim_holder(pod).is_some() && names::is_pod_of(pod, set))
             .map_or(Ok(()), |pod| {
-                StepRisk::LastCopy.waits(is_being_deleted(pod))
+                StepRisk::LastCopy.waits(claim_deletion_message(pod))
             })
     }
 
-    /// A group goes with its claims only if the spec says so.
+    /// Checks that removing a group deletes its claims only if `storage.whenScaled` says so.
     pub(super) fn keeps_retained_claims(&self, group: i32) -> Result<(), StepBlocker> {
         match self.cluster.broker.storage.when_scaled {
             VolumeRetentionPolicy::Delete => Ok(()),
@@ -215,113 +265,162 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// The group loses no message and no majority with the volume of this pod.
+    /// Checks that the group loses neither a message nor its majority with the volume of this pod.
     pub(super) fn can_spare_volume(
         &self,
-        wanted: &DesiredPod,
+        desired: &DesiredPod,
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
         if self.observed.is_truncated_copy(self.cluster, &pod.name) {
             return Ok(());
         }
-        self.has_other_copies(wanted, pod, false)?;
-        self.keeps_quorum(wanted, pod)
+        self.has_other_copies(desired, pod, false)?;
+        self.keeps_quorum(desired, pod)
     }
 
-    /// The same once a master has handed over, and the next claim gets the class of its pool.
+    /// Checks that a pod's volume can be replaced by one of the storage class of its pool.
+    ///
+    /// The rules are those of [`Self::can_spare_volume`], except that a master may hand over first.
+    /// The StatefulSet must already have the new claim template.
     pub(super) fn can_replace_volume(
         &self,
-        wanted: &DesiredPod,
+        desired: &DesiredPod,
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
-        let set = &wanted.stateful_set;
+        let set = &desired.stateful_set;
+
         let templates = observed
             .stateful_set(set)
             .and_then(|set| set.spec.as_ref()?.volume_claim_templates.as_deref());
-        let pool = cluster.broker.pool(wanted.group);
+        let pool = cluster.broker.pool(desired.group);
         if templates.map(claim_class) != Some(pool.storage_class_name.as_ref()) {
-            return StepRisk::LastCopy.waits(format!("{set} gets another claim template"));
+            return StepRisk::LastCopy
+                .waits(format!("{set} does not have its new claim template yet"));
         }
+
         if observed.has_unbound_claim(&pod.name) {
             return Ok(());
         }
-        let hands_over = cluster.elects_master(wanted.group)
+
+        let hands_over = cluster.elects_master(desired.group)
             && self
-                .group(wanted.group)
+                .group(desired.group)
                 .is_some_and(|group| failover::successor(cluster, observed, group).is_some());
-        self.has_other_copies(wanted, pod, hands_over)?;
-        self.keeps_quorum(wanted, pod)
+        self.has_other_copies(desired, pod, hands_over)?;
+        self.keeps_quorum(desired, pod)
     }
 
-    /// All other brokers of the group are healthy and have every message, on volumes that stay.
-    /// `hands_over`: the pod may be the master, because another one takes its role first.
+    /// Checks that all other brokers of the group are healthy and have every message, on volumes
+    /// that are not being deleted.
+    ///
+    /// If `hands_over` is true, the pod may be the master, because another broker takes its role
+    /// first.
     fn has_other_copies(
         &self,
-        wanted: &DesiredPod,
+        desired: &DesiredPod,
         pod: &ObservedPod,
         hands_over: bool,
     ) -> Result<(), StepBlocker> {
-        let observed = self.observed;
         let risk = StepRisk::LastCopy;
-        let group = self.group(wanted.group);
-        let Some(group) = group.filter(|_| wanted.component == ClusterComponent::Broker) else {
-            return risk.waits("a name server copies nothing from others");
+        let group = match self.group(desired.group) {
+            Some(group) if desired.component == ClusterComponent::Broker => group,
+            _ => return risk.waits("a name server copies nothing from others"),
         };
         let name = &group.name;
         if group.brokers.len() < 2 {
             return risk.waits(format!("it has the only copy of the messages of {name}"));
         }
-        let standing = group.broker(wanted.ordinal).filter(|_| !hands_over);
-        if standing.is_some_and(|broker| broker.role == Some(BrokerStatusRole::Master)) {
-            let brokers = &self.cluster.broker;
-            let mut candidates = group
-                .brokers
-                .iter()
-                .filter(|own| own.pod != wanted.pod && own.ordinal < brokers.replicas_per_group);
-            let are_fenced = self.cluster.elects_master(wanted.group)
-                && candidates.all(|own| brokers.fenced.contains(&own.pod));
-            return risk.waits(match group.elected {
-                _ if are_fenced => format!(
-                    "it is the master of {name}, and all brokers that could take over are fenced: take a broker out of spec.broker.fenced"
-                ),
-                Some(_) => format!(
-                    "it is the leader of {name}; `kubectl rocket drain {}` hands the leadership over",
-                    wanted.pod
-                ),
-                None if group.failover.is_some() => format!(
-                    "it is the master of {name}; `kubectl rocket drain {}` lets a slave take over",
-                    wanted.pod
-                ),
-                None => format!("it is the master of {name}, from which the others copy"),
-            });
+
+        let role = group.broker(desired.ordinal).and_then(|broker| broker.role);
+        if role == Some(BrokerStatusRole::Master) && !hands_over {
+            return risk.waits(self.why_master_keeps_volume(desired, group));
         }
-        let all = desired_pods(self.cluster);
-        for other in all.iter().filter(|other| other.pod != wanted.pod) {
-            let is_broker = other.component == ClusterComponent::Broker;
-            let health = check_healthy(
-                observed,
-                other,
-                self.group(other.group).filter(|_| is_broker),
-            );
-            if is_broker && other.group == wanted.group {
-                health.or_else(|unwell| risk.waits(unwell.why))?;
-                if let Some(behind) = group.first_behind(&[other.ordinal]) {
-                    return risk.waits(format!("{behind} has not caught up"));
-                }
-                if observed.claim_holder(&other.pod).is_some() {
-                    return risk.waits(is_being_deleted(&other.pod));
-                }
-            } else if let Err(unwell) = health
-                && !observed.pod(&other.pod).is_some_and(|other| other.ignored)
-                // Brokers that are not ready need not wait for each other, for example after a disk
-                // with several volumes was lost.
-                && (pod.ready || unwell.availability == PodAvailability::Away)
-            {
-                return risk.waits(unwell.why);
+
+        for other in desired_pods(self.cluster) {
+            if other.pod == desired.pod {
+                continue;
+            }
+            if other.component == ClusterComponent::Broker && other.group == desired.group {
+                self.has_full_copy(&other, group)?;
+            } else {
+                self.need_not_wait_for(&other, pod)?;
             }
         }
         Ok(())
+    }
+
+    /// Explains why the volume of a master cannot be deleted, with the remedy if there is one.
+    fn why_master_keeps_volume(&self, master: &DesiredPod, group: &ObservedBrokerGroup) -> String {
+        let name = &group.name;
+        let pod = &master.pod;
+        let spec = &self.cluster.broker;
+        let are_successors_fenced = group
+            .brokers
+            .iter()
+            .filter(|broker| broker.pod != *pod && broker.ordinal < spec.replicas_per_group)
+            .all(|broker| spec.fenced.contains(&broker.pod));
+
+        if self.cluster.elects_master(master.group) && are_successors_fenced {
+            format!(
+                "it is the master of {name}, and all brokers that could take over are fenced: take a broker out of spec.broker.fenced"
+            )
+        } else if group.elected.is_some() {
+            format!(
+                "it is the leader of {name}; `kubectl rocket drain {pod}` hands the leadership over"
+            )
+        } else if group.failover.is_some() {
+            format!(
+                "it is the master of {name}; `kubectl rocket drain {pod}` lets a slave take over"
+            )
+        } else {
+            format!("it is the master of {name}, from which the others copy")
+        }
+    }
+
+    /// Checks that a broker is healthy and has caught up, and that its claim is not being deleted.
+    fn has_full_copy(
+        &self,
+        broker: &DesiredPod,
+        group: &ObservedBrokerGroup,
+    ) -> Result<(), StepBlocker> {
+        let risk = StepRisk::LastCopy;
+        if let Err(unhealthy) = check_healthy(self.observed, broker, Some(group)) {
+            return risk.waits(unhealthy.why);
+        }
+        if let Some(lagging_pod) = group.first_behind(&[broker.ordinal]) {
+            return risk.waits(format!("{lagging_pod} has not caught up"));
+        }
+        if self.observed.claim_holder(&broker.pod).is_some() {
+            return risk.waits(claim_deletion_message(&broker.pod));
+        }
+        Ok(())
+    }
+
+    /// Checks that deleting the volume of `pod` need not wait for `other`, which is a name server
+    /// or a broker of another group.
+    fn need_not_wait_for(&self, other: &DesiredPod, pod: &ObservedPod) -> Result<(), StepBlocker> {
+        let other_group = match other.component {
+            ClusterComponent::Broker => self.group(other.group),
+            _ => None,
+        };
+        let Err(unhealthy) = check_healthy(self.observed, other, other_group) else {
+            return Ok(());
+        };
+        if self
+            .observed
+            .pod(&other.pod)
+            .is_some_and(|other_pod| other_pod.ignored)
+        {
+            return Ok(());
+        }
+
+        // Brokers that are not ready need not wait for each other, for example after a disk with
+        // several volumes was lost.
+        if !pod.ready && unhealthy.availability != PodAvailability::Away {
+            return Ok(());
+        }
+        StepRisk::LastCopy.waits(unhealthy.why)
     }
 }

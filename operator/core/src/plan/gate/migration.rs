@@ -1,51 +1,58 @@
-//! An old master is closed only while its successor is close behind, and replaced only when nothing
-//! can be lost.
+//! The gate's rules for a migration. An old master is closed only while its successor has almost
+//! caught up, and is replaced only when no message can be lost.
 
 use super::{SafetyGate, StepBlocker, StepRisk};
 use crate::names;
 use crate::validate::MigrationStage;
 
 impl SafetyGate<'_> {
-    /// One group at a time takes no messages, and only for as long as a takeover needs.
+    /// Checks that the old master of a group may be closed. Only one group at a time stops
+    /// accepting messages, and only for as long as its takeover needs.
     pub(super) fn can_replace_source(&self, group: i32) -> Result<(), StepBlocker> {
-        let first = |group| names::broker_pod(&self.cluster.name, group, 0);
+        let first_broker = |group| names::broker_pod(&self.cluster.name, group, 0);
         let mut stages = self.cluster.broker.migration.iter().flat_map(|m| &m.stages);
-        let busy = stages.find(|(other, stage)| match stage {
+        let busy_group = stages.find(|(other, stage)| match stage {
             MigrationStage::Created | MigrationStage::Following => false,
             MigrationStage::Closing { .. } => **other != group,
-            MigrationStage::TakenOver => !self.observed.runs_master(&first(**other)),
+            MigrationStage::TakenOver => !self.observed.runs_master(&first_broker(**other)),
         });
-        if let Some((other, _)) = busy {
+        if let Some((other, _)) = busy_group {
             let why = format!("it waits until {} takes messages", self.name(*other));
             return StepRisk::LastWritableQueue.waits(why);
         }
 
         let can_follow = self.observed.source(group).and_then(|source| {
             self.observed.keeps_log_start(group, source)?;
-            self.observed.follows(&first(group), source)
+            self.observed.follows(&first_broker(group), source)
         });
         can_follow.or_else(|why| StepRisk::LastWritableQueue.waits(why))
     }
 
-    /// The log of the source cannot grow, and the first broker has all of it.
+    /// Checks that the log of the source cannot grow any more, and that the first broker has all of
+    /// it, as well as the topics and offsets.
     pub(super) fn has_all_of_source(&self, group: i32) -> Result<(), StepBlocker> {
-        let pod = names::broker_pod(&self.cluster.name, group, 0);
-        let compared = self.observed.source(group).and_then(|source| {
+        let first_broker = names::broker_pod(&self.cluster.name, group, 0);
+        let outcome = self.observed.source(group).and_then(|source| {
             self.observed.keeps_log_start(group, source)?;
-            self.observed.follows(&pod, source)?;
-            if !source.is_closed() || self.observed.slave_end(&pod)? < source.end {
+            self.observed.follows(&first_broker, source)?;
+            if !source.is_closed() || self.observed.slave_end(&first_broker)? < source.end {
                 return Err(format!(
-                    "{pod} does not have the last messages of {}",
+                    "{first_broker} does not have the last messages of {}",
                     source.address
                 ));
             }
+
             match &source.metadata {
-                // They were compared before it retired, and are not copied from it any more.
+                // The metadata was compared before the source retired, and is no longer copied from
+                // it.
                 _ if source.is_retired() => Ok(()),
-                Some(compared) => compared.clone().map_err(|why| format!("{pod} {why}")),
-                None => Err(format!("the offsets of {pod} were not compared")),
+                Some(comparison) => comparison
+                    .clone()
+                    .map_err(|why| format!("{first_broker} {why}")),
+                None => Err(format!("the offsets of {first_broker} were not compared")),
             }
         });
-        compared.or_else(|why| StepRisk::LastCopy.waits(why))
+
+        outcome.or_else(|why| StepRisk::LastCopy.waits(why))
     }
 }

@@ -10,14 +10,14 @@ fn copy_rollout(plan: &ReconcilePlan, observed: &mut ObservedCluster) {
     observed.records.get_mut(SET).unwrap().rollout = plan.objects.records[SET].rollout.clone();
 }
 
-/// Makes a plan, and lets the next one see its record.
+/// Makes a plan, and stores its rollout record so that the next plan sees it.
 fn reconcile(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> ReconcilePlan {
     let plan = plan(cluster, observed);
     copy_rollout(&plan, observed);
     plan
 }
 
-/// A cluster that was healthy with one spec, and whose pods all have another one now.
+/// A cluster that was healthy with the spec `before`, and whose pods now all run with `after`.
 fn changed(before: Value, after: Value) -> (ValidatedClusterSpec, ObservedCluster) {
     let before = cluster(before);
     let after = cluster(after);
@@ -189,7 +189,7 @@ fn the_fingerprints_of_a_rollback_are_the_same_in_all_versions() {
 
     let stored = json!([
         guard.scope,
-        guard.wanted[1].irreversible,
+        guard.desired[1].irreversible,
         migrating.irreversible
     ]);
     let expected = json!([

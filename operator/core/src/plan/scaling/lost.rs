@@ -1,8 +1,9 @@
 //! Decides when an entry of `lostBrokerGroups` allows removing a group with unread messages.
 //!
-//! An entry is about one loss of one group. It is stale if the group was created, or had a working
-//! master, while the entry was in the spec. The master must also have been absent for longer than
-//! a restart takes. The group's record keeps both facts.
+//! An entry applies to one outage of one group. It is stale if the group was created, or had a
+//! working master, while the entry was in the spec. In addition, the master must have been absent
+//! for longer than a restart takes. The group's record stores whether the entry is stale, and since
+//! when the master has been absent.
 
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
@@ -40,6 +41,7 @@ fn possible_masters(observed: &ObservedCluster, group: i32) -> impl Iterator<Ite
         })
 }
 
+/// Returns whether `lostBrokerGroups` lists a group, and whether that entry is stale.
 pub(in crate::plan) fn entry(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -49,6 +51,7 @@ pub(in crate::plan) fn entry(
     if !cluster.broker.scale_in.lost_broker_groups.contains(&name) {
         return LostBrokerGroupEntry::Missing;
     }
+
     let is_stale = observed
         .group_record(&cluster.name, group)
         .is_none_or(|record| record.has_stale_lost_entry)
@@ -66,25 +69,33 @@ pub(in crate::plan) fn absent_since(
     observed: &ObservedCluster,
     group: i32,
 ) -> Option<Timestamp> {
-    let recorded = || {
-        let set = observed.stateful_set(&names::broker_group(&cluster.name, group))?;
-        let absence = observed
-            .group_record(&cluster.name, group)?
-            .master_absence
-            .as_ref()?;
-        let is_current = set.metadata.uid.as_ref() == Some(&absence.stateful_set_uid)
-            && cluster.generation == absence.generation;
-        Timestamp::from_second(absence.since)
-            .ok()
-            .filter(|_| is_current)
-    };
-    possible_masters(observed, group)
-        .next()
-        .is_none()
-        .then(|| recorded().unwrap_or(observed.now))
+    if possible_masters(observed, group).next().is_some() {
+        return None;
+    }
+    Some(recorded_absence(cluster, observed, group).unwrap_or(observed.now))
 }
 
-/// Records both facts for the next reconcile.
+/// Returns the recorded start of a master's absence. A record is valid only for the StatefulSet and
+/// the generation of the spec for which it was made.
+fn recorded_absence(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> Option<Timestamp> {
+    let set = observed.stateful_set(&names::broker_group(&cluster.name, group))?;
+    let record = observed.group_record(&cluster.name, group)?;
+    let absence = record.master_absence.as_ref()?;
+
+    let is_current = set.metadata.uid.as_ref() == Some(&absence.stateful_set_uid)
+        && cluster.generation == absence.generation;
+    if !is_current {
+        return None;
+    }
+    Timestamp::from_second(absence.since).ok()
+}
+
+/// Records for each group whether its entry is stale, and for each leaving group since when its
+/// master has been absent.
 pub(in crate::plan) fn record(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -95,8 +106,10 @@ pub(in crate::plan) fn record(
         let Some(record) = objects.records.get_mut(&name) else {
             continue;
         };
+
         record.has_stale_lost_entry =
             entry(cluster, observed, group) == LostBrokerGroupEntry::Stale;
+
         if !cluster.broker.desired_groups.contains(&group)
             && !cluster.hibernated
             && let Some(since) = absent_since(cluster, observed, group)

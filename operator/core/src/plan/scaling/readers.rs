@@ -1,8 +1,8 @@
 //! Tells a broker group which consumer groups read its topics.
 //!
-//! A broker knows a consumer group that is offline only by its offsets. It has none if the consumers
-//! have only run while the broker was removed, was down, or lacked the topic. Then it would not
-//! count their messages as unread, and they might later begin at the end of its queues.
+//! A broker knows an offline consumer group only by its offsets. The broker has no such offsets if
+//! the consumers ran only while it was removed, was down, or lacked the topic. It would then not
+//! count their messages as unread, and the consumers might later start at the end of its queues.
 
 use std::collections::BTreeSet;
 
@@ -17,17 +17,18 @@ impl BrokerMetadataInventory {
     }
 }
 
-/// The copies that give the master `to` the readers of its topics that only other masters know,
-/// except for `ignored_groups`. Each reader comes from the first master that has it.
+/// Returns the copies that give the master `to` the readers of its topics that only other masters
+/// know, except for `ignored_groups`. `inventory` is the inventory of that master. Each reader
+/// comes from the first master that has it.
 pub(super) fn missing_readers<'a>(
     to: &str,
-    own: &BrokerMetadataInventory,
+    inventory: &BrokerMetadataInventory,
     others: impl Iterator<Item = (&'a String, &'a BrokerMetadataInventory)>,
     ignored_groups: &[String],
 ) -> Vec<PlannedMetadataCopy> {
     let mut known_pairs = BTreeSet::new();
-    for topic in own.readers.keys() {
-        known_pairs.extend(own.readers_of(topic).map(|group| (topic, group)));
+    for topic in inventory.readers.keys() {
+        known_pairs.extend(inventory.readers_of(topic).map(|group| (topic, group)));
     }
 
     let mut copies = Vec::new();
@@ -37,7 +38,7 @@ pub(super) fn missing_readers<'a>(
             to: to.to_owned(),
             ..PlannedMetadataCopy::default()
         };
-        for (topic, summary) in &own.topics {
+        for (topic, summary) in &inventory.topics {
             // The offsets of a static topic belong to its logical queues, which never come or go.
             if summary.lacks_queues || summary.logical_queues.is_some() {
                 continue;
@@ -46,7 +47,7 @@ pub(super) fn missing_readers<'a>(
                 if !ignored_groups.contains(group) && known_pairs.insert((topic, group)) {
                     let groups = copy.readers.entry(topic.clone()).or_default();
                     groups.insert(group.clone());
-                    if !own.consumer_groups.contains(group) {
+                    if !inventory.consumer_groups.contains(group) {
                         copy.consumer_groups.insert(group.clone());
                     }
                 }
@@ -65,11 +66,11 @@ pub(in crate::plan) fn uncounted(
     masters: &MasterMetadataInventories,
     group: i32,
 ) -> Vec<PlannedMetadataCopy> {
-    let Some((to, own)) = masters.get(&group) else {
+    let Some((to, inventory)) = masters.get(&group) else {
         return Vec::new();
     };
 
     let others = masters.values().map(|(pod, other)| (pod, other.as_ref()));
     let ignored_groups = &cluster.broker.scale_in.ignored_consumer_groups;
-    missing_readers(to, own, others, ignored_groups)
+    missing_readers(to, inventory, others, ignored_groups)
 }

@@ -18,7 +18,8 @@ fn groups(groups: i32, more: Value) -> ValidatedClusterSpec {
     cluster(json!({"mode": "multi-master", "broker": broker}))
 }
 
-/// `orders:4`, `!orders:4` for an ordered topic, or `#orders:4` for a static one.
+/// Parses topics written as `orders:4`, as `!orders:4` for an ordered topic, or as `#orders:4` for
+/// a static one.
 fn inventory(topics: &[&str]) -> BrokerMetadataInventory {
     let topic = |text: &&str| {
         let (name, queues) = text.trim_start_matches(['!', '#']).split_once(':').unwrap();
@@ -37,7 +38,7 @@ fn inventory(topics: &[&str]) -> BrokerMetadataInventory {
     }
 }
 
-/// All masters tell these topics.
+/// An observed cluster whose masters report these topics.
 fn observed(cluster: &ValidatedClusterSpec, topics: &[&[&str]]) -> ObservedCluster {
     let mut observed = healthy(cluster);
     for (group, topics) in topics.iter().enumerate() {
@@ -81,7 +82,7 @@ fn a_group_whose_first_broker_is_fenced_takes_no_messages_once_failover_is_to_go
     assert!(!may_take_messages(&leaving, 0));
 }
 
-/// `from → to: topics` of each copy.
+/// Formats each topic copy of the plan as `from→to: topics`.
 fn copies(plan: &ReconcilePlan) -> Vec<String> {
     let copies = plan.scaling.copies.iter();
     let short = |pod: &str| pod.replace("demo-broker-", "").replace("-0", "");
@@ -119,7 +120,7 @@ fn what_only_the_last_group_has_is_created_elsewhere_before_it_is_closed() {
         // There are enough queues.
         ([&["a:4"][..], &["a:4"], &["a:8"]], &[][..]),
         ([&["a:4"], &[], &["a:4"]], &[]),
-        // Too few of them, none that clients may write to, and no topic at all.
+        // There are too few queues, no writable queues, or no topic at all.
         ([&["a:4"], &[], &["a:8"]], &["2→0: a", "2→1: a"]),
         ([&["a:0"], &["a:8"], &["a:16"]], &["2→0: a", "2→1: a"]),
         ([&["a:0"], &[], &["a:4", "b:4"]], &["2→0: a b", "2→1: a b"]),
@@ -158,10 +159,10 @@ fn the_last_group_that_takes_messages_is_not_closed() {
         assert!(permission(&next, "demo-broker-1-0"));
         let remedy = next.scaling.scale_in.unwrap().remedy.unwrap();
         assert!(remedy.contains("spec.broker.fenced"), "{remedy}");
-        // The fence may also come second.
+        // The group may also be fenced after it was closed.
         note(&mut seen, 1, BrokerGroupCloseReason::Leaving);
     }
-    // The queues of a fenced group replace none.
+    // The queues of a fenced group do not replace those of the leaving group.
     let next = plan(
         &fenced(2),
         &observed(&fenced(3), &[&["a:4"], &[], &["a:4"]]),
@@ -231,7 +232,7 @@ fn a_group_is_not_closed_while_its_master_may_lack_topics() {
             .closed
             .len()
     };
-    // For example because its disk is full.
+    // The master is not ready, for example because its disk is full.
     seen.pods.last_mut().unwrap().ready = false;
     assert_eq!(closed(&seen), 1);
     let master = seen.pods.last_mut().unwrap();
@@ -322,14 +323,15 @@ fn a_closed_group_goes_when_everything_is_read() {
         );
     }
 
-    // It also stays while a broker of it still takes messages,
+    // The group also stays while one of its brokers still accepts messages.
     server(&mut seen, 2).unread = Some(quiet.clone());
     let values = std::mem::take(&mut server(&mut seen, 2).values);
     let next = plan(&groups(2, json!({})), &seen);
     assert_eq!(removal(&next), (ScaleInStep::Draining, 3));
 
     server(&mut seen, 2).values = values;
-    // while its master does not tell, or when a topic was created only there meanwhile.
+    // The group also stays while its master does not report, or if a topic has since been created
+    // only there.
     server(&mut seen, 2).unread = None;
     assert_eq!(
         removal(&plan(&groups(2, json!({})), &seen)),
@@ -433,7 +435,7 @@ fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
     server(&mut seen, 2).inventory = Some(Arc::new(inventory(&["a:4", "b:2"])));
     let open = plan(&three, &seen);
     assert!(permission(&open, "demo-broker-2-0") && open.scaling.is_converged());
-    // A group whose master is gone holds this up until the user gives it up.
+    // A group without its master blocks the opening until the user declares that group lost.
     server(&mut seen, 0).inventory = None;
     assert!(!permission(&plan(&three, &seen), "demo-broker-2-0"));
     let gone = seen
@@ -444,7 +446,7 @@ fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
     assert!(permission(&plan(&three, &seen), "demo-broker-2-0"));
 }
 
-/// The master of a group has this consumer group, with offsets for a topic.
+/// Gives the group's master this consumer group, with offsets for a topic.
 fn add_reader(observed: &mut ObservedCluster, group: usize, topic: &str, reader: &str) {
     let inventory = inventory_of(observed, group);
     inventory.consumer_groups.insert(reader.to_owned());
@@ -456,7 +458,7 @@ fn inventory_of(observed: &mut ObservedCluster, group: usize) -> &mut BrokerMeta
     Arc::make_mut(server(observed, group).inventory.as_mut().unwrap())
 }
 
-/// `to topic@group` of each reader that is copied.
+/// Formats each copied reader as `to topic@group`.
 fn copied_readers(plan: &ReconcilePlan) -> Vec<String> {
     let mut lines = Vec::new();
     for copy in &plan.scaling.copies {
@@ -477,7 +479,7 @@ fn a_returning_group_learns_the_readers_of_its_old_topics_before_it_opens() {
     add_reader(&mut seen, 0, "a", "billing");
     add_reader(&mut seen, 1, "a", "billing");
     add_reader(&mut seen, 0, "a", "nightly");
-    // None of these can get an offset, so the group must not wait for them.
+    // None of these readers can get an offset, so the group must not wait for them.
     add_reader(&mut seen, 0, "fixed", "nightly");
     add_reader(&mut seen, 0, "empty", "nightly");
     add_reader(&mut seen, 0, "a", "deleted");
@@ -639,13 +641,13 @@ fn a_group_without_its_master_goes_only_when_the_user_gives_it_up() {
         &given_up,
         &mut seen
     ));
-    // First its StatefulSet is told to keep the volumes.
+    // First, the group's StatefulSet is changed to retain the volumes.
     let closes = reconcile_after(1, &given_up, &mut seen);
     assert_eq!(removal(&closes), (ScaleInStep::Removing, 3));
     assert!(closes.cluster.broker.closed.contains_key(&2));
     let removes = reconcile_after(0, &given_up, &mut seen);
     assert_eq!(removal(&removes), (ScaleInStep::Removing, 2));
-    // Only now the message groups of gRPC clients stop waiting for it.
+    // Only now do the message groups of gRPC clients stop waiting for the lost group.
     let told = |plan: &ReconcilePlan| {
         crate::build::broker_dynamic(&plan.cluster, "demo-broker-0-0").remove("lostBrokerGroups")
     };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::*;
 use crate::plan::scaling::{BrokerMetadataInventory, TopicSummary};
 
-/// A cluster whose pods are all outdated. `topics` says which groups have which topic.
+/// A cluster whose pods are all outdated. `topics` lists each topic with the groups that have it.
 fn outdated_fleet(
     spec: serde_json::Value,
     topics: &[(&str, &[i32])],
@@ -45,7 +45,7 @@ fn master_of(cluster: &ValidatedClusterSpec, group: i32) -> String {
     names::broker_pod(&cluster.name, group, ordinal)
 }
 
-/// The pods that restart together, until all have the new image.
+/// Returns the batches of pods that restart together, until all pods have the new image.
 fn rounds(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> Vec<Vec<String>> {
     let mut rounds = Vec::new();
     loop {
@@ -57,7 +57,7 @@ fn rounds(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> Vec
             return rounds;
         }
 
-        // While one of them is away, no other pod restarts.
+        // While one pod of the batch is down, no other pod restarts.
         if let [.., away] = &pods[..] {
             let mut observed = observed.clone();
             for pod in &pods {

@@ -11,10 +11,11 @@ use crate::api::{
 };
 use crate::plan::{ReplicationStatus, Waits};
 
-/// A sixth of the 1.5 MiB that etcd accepts by default.
+/// The size limit of a status: a sixth of the 1.5 MiB that etcd accepts by default.
 const MAX_STATUS_BYTES: usize = 256 << 10;
 
-/// Healthy groups with failover, whose rows are the longest.
+/// The largest cluster. Its groups are healthy and use failover, which gives the longest status
+/// rows.
 fn largest() -> (ReconcilePlan, ObservedCluster) {
     let spec = |groups: i32| {
         let broker =

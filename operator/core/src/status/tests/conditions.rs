@@ -17,7 +17,7 @@ fn status_of(
     status(&plan(&cluster, &observed), &observed, previous, now)
 }
 
-/// The one of `Ready`, `Reconciling` and `Stalled` that is true, and its reason.
+/// Returns whichever of `Ready`, `Reconciling` and `Stalled` is true, with its reason.
 fn verdict(status: &RocketClusterStatus) -> (&str, &str) {
     assert_eq!(
         condition(status, READY).observed_generation,

@@ -30,7 +30,7 @@ fn declare<K: MetadataCustomResource + DeserializeOwned>(
 }
 
 const PREFIXES: &[&str] = &["a-", "b-", "c-", "a-b-", "my-", "broker-", "rocketcluster-"];
-/// Names of the cluster itself.
+/// Names that belong to the cluster itself.
 const RESERVED: [&str; 9] = [
     "orders",
     "my-mq",
@@ -82,7 +82,7 @@ fn spec() -> impl Strategy<Value = Value> {
     )
 }
 
-/// Whether a row gives access to a name, or is about it.
+/// Whether a row defines this name or grants access to it.
 fn touches(row: &BrokerMetadataEntry, name: &str) -> bool {
     match row {
         BrokerMetadataEntry::Topic(topic) => topic.topic_name == name,
@@ -111,7 +111,8 @@ fn touches(row: &BrokerMetadataEntry, name: &str) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// `one` writes any objects, several times over, and keeps everything that it has created.
+    /// The tenant `one` writes arbitrary objects in several rounds, and keeps everything that it
+    /// has created.
     #[test]
     fn a_tenant_touches_no_other_name_and_keeps_to_its_quota(
         prefix in prop_oneof![Just("a-"), select(PREFIXES)],

@@ -1,5 +1,5 @@
-//! Accidents that were seen on a real Kubernetes, and other ways to the same states. The rules and
-//! remedies of the seeded histories decide about them.
+//! Accidents that were seen on a real Kubernetes cluster, and other ways to reach the same states.
+//! They are checked with the rules and remedies of the seeded histories.
 
 use operator_core::build::ANNOTATION_RESTART;
 use operator_core::upgrade_queue::ANNOTATION_UPDATE_TO;
@@ -7,11 +7,12 @@ use operator_core::upgrade_queue::ANNOTATION_UPDATE_TO;
 use super::events::UPDATE_INTERRUPTIONS;
 use super::*;
 
-/// Steps after which a change of these small clusters has gone as far as it can.
+/// The number of steps after which a change to these small clusters has progressed as far as it
+/// can.
 const STEPS: usize = 8;
 
-/// Lets something happen to a cluster at rest, which then has to come to rest again. `patch` is
-/// merged into a small spec of this mode.
+/// Runs an accident on a cluster at rest, which must then come to rest again. `patch` is merged
+/// into a small spec of this mode.
 pub(super) fn play(mode: &str, patch: Value, accident: impl AsyncFnOnce(&mut History) -> Checked) {
     let storage = json!({"size": "1Gi"});
     let mut spec = json!({"mode": mode, "nameServer": {"replicas": 1, "storage": storage},

@@ -24,11 +24,11 @@ pub(super) enum HistoryEvent {
     DeleteAnything,
     DeleteService,
     DeletePod,
-    /// Deletes the claim of a pod, which keeps it until it ends.
+    /// Deletes the claim of a pod. The claim remains until the pod terminates.
     DeleteClaim,
     /// A broker starts again with an empty volume.
     EmptyVolume,
-    /// `kubectl scale` on a StatefulSet.
+    /// Runs `kubectl scale` on a StatefulSet.
     ScaleByHand,
     /// A ResourceQuota leaves room for one more pod at most.
     LimitPods,
@@ -36,11 +36,11 @@ pub(super) enum HistoryEvent {
     RecreateCluster,
     Evict,
     LoseNode,
-    /// A slave loses its node, and a person lets the operator ignore it.
+    /// A slave loses its node, and an administrator tells the operator to ignore it.
     IgnoreLostSlave,
     Restore,
     DeliverSecret,
-    /// Deletes the Secret with a variable of the pods.
+    /// Deletes the Secret that provides an environment variable of the pods.
     DeleteSecret,
     TakeNodePort,
     /// Messages arrive that consumers have not read.
@@ -58,8 +58,8 @@ const ALL_EVENTS: &[HistoryEvent] = &[
     IgnoreLostSlave,
 ];
 
-/// The fields and events that a history prefers. Drawn evenly from all, those that have to do with
-/// each other would hardly ever meet.
+/// The fields and events that a history prefers. If they were drawn uniformly from all, related
+/// ones would hardly ever occur together.
 pub(super) struct HistoryTheme {
     /// The first spec, before some fields are drawn.
     start: &'static str,
@@ -153,7 +153,8 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     },
 ];
 
-/// Plural, kind and name. The plural of a tenant's object begins with its namespace.
+/// The plural, kind and name of an object. For a tenant's object, the plural is prefixed with its
+/// namespace.
 pub(super) type ObjectName = (&'static str, &'static str, &'static str);
 
 /// The objects that may exist beside the cluster.
@@ -164,7 +165,7 @@ const OBJECTS: [ObjectName; 5] = [
     ("rocketusers", "RocketUser", "app"),
     ("rocketbackups", "RocketBackup", "nightly"),
 ];
-/// What happens to a cluster whose update waits.
+/// Events that can happen to a cluster while its update is pending.
 pub(super) const UPDATE_INTERRUPTIONS: [fn(&mut History); 6] = [
     |_| {},
     |history| history.edit_spec("hibernated", json!(true)),
@@ -177,9 +178,9 @@ pub(super) const UPDATE_INTERRUPTIONS: [fn(&mut History); 6] = [
         }
     },
 ];
-/// Fields that are drawn for a new object.
+/// The number of fields that are drawn for a new object.
 const FIRST_FIELDS: usize = 4;
-/// Attempts to find a change that the API server accepts.
+/// The maximum number of attempts to draw a change that the API server accepts.
 const MAX_DRAWS: usize = 10;
 
 /// The spec as the operator checks it; `None` if it is invalid.
@@ -192,7 +193,7 @@ pub(super) fn validated(spec: &Value, version: u32) -> Option<ValidatedClusterSp
     validate(&serde_json::from_value(cluster).unwrap(), &defaults).ok()
 }
 
-/// The rules of the API server about changes.
+/// Whether the API server's transition rules allow a change from `old` to `new`.
 fn may_follow(old: &Value, new: &Value) -> bool {
     let size = |spec: &Value, of: &str| spec[of]["storage"]["size"].as_str().and_then(size_bytes);
     let has_failover = |spec: &Value| spec["broker"]["failover"].is_object();
@@ -221,7 +222,7 @@ impl History {
         self.apply_spec(spec);
     }
 
-    /// Another valid spec. As a user would, it gives up what does not fit the new value.
+    /// Draws another valid spec. Like a user, it drops fields that conflict with the new value.
     fn draw_spec(&mut self, old: &Value, is_new: bool) -> Value {
         for _ in 0..MAX_DRAWS {
             let among = if self.dice.below(4) == 0 {
@@ -339,7 +340,8 @@ impl History {
         });
     }
 
-    /// A claim that a person has made, for example from a snapshot, has no labels.
+    /// Removes the labels of the pod's claim, as if an administrator had created it, for example
+    /// from a snapshot.
     pub(super) fn unlabel_claim_of(&mut self, pod: &str) {
         self.log.push(format!("the claim of {pod} has no labels"));
         self.fake
@@ -348,7 +350,7 @@ impl History {
             });
     }
 
-    /// A ResourceQuota leaves `room` for so many more pods.
+    /// Adds a ResourceQuota that leaves room for `room` more pods.
     pub(super) fn limit_pods(&mut self, room: usize) {
         let pods = self.fake.names("pods").len() + room;
         self.log.push(format!("a quota of {pods} pods"));
@@ -408,7 +410,7 @@ impl History {
     pub(super) async fn deliver_secret(&mut self) {
         static SECRET: tokio::sync::OnceCell<Value> = tokio::sync::OnceCell::const_new();
         let make = async || {
-            // Its certificate must be valid from the start of every history.
+            // The Secret's certificate must be valid from the start of every history.
             let thread = std::thread::spawn(|| {
                 clock::start();
                 let runtime = tokio::runtime::Builder::new_current_thread()
@@ -430,7 +432,7 @@ impl History {
         }
     }
 
-    /// Consumers that are online read what they can. Returns whether there was anything.
+    /// Lets online consumers read what they can. Returns whether they read anything.
     pub(super) fn consume(&mut self) -> bool {
         let unread = &mut self.fake.state().stores.unread;
         let before = unread.len();
@@ -444,7 +446,7 @@ impl History {
         pods
     }
 
-    /// The other pods of a group, if it has a master.
+    /// The pods of a group other than its master, if it has a master.
     pub(super) fn slaves(&self, set: &str) -> Vec<String> {
         let master = self.fake.state().master_of(set).cloned();
         let mut pods = self.brokers();
@@ -518,7 +520,8 @@ impl History {
             (DeletePod, Some(broker)) => self.delete("pods", &broker),
             (DeleteClaim, Some(broker)) => {
                 let mut pods = self.fake.names("pods");
-                // One broker, or `kubectl delete pvc` with the label of the cluster.
+                // Delete one broker's claim, or all claims as `kubectl delete pvc` with the
+                // cluster's label does.
                 if self.dice.below(4) > 0 {
                     pods = vec![broker];
                 }
@@ -571,7 +574,7 @@ impl History {
         }
     }
 
-    /// Topics and consumer groups arrive when the brokers run again.
+    /// Simulates a restore, in which topics and consumer groups arrive once the brokers run again.
     async fn restore(&mut self) -> Checked {
         const STEPS_TO_START: usize = 6;
         self.fake.restore();
@@ -588,7 +591,7 @@ impl History {
         Ok(())
     }
 
-    /// The cluster is deleted, and applied again with this spec.
+    /// Deletes the cluster, and applies it again with this spec.
     pub(super) fn recreate_cluster(&mut self, spec: Value) -> Checked {
         self.log
             .push("the cluster is deleted and applied again".to_owned());
@@ -605,7 +608,7 @@ impl History {
         Ok(())
     }
 
-    /// Begins and ends with a cluster at rest.
+    /// Runs one round of events, which begins and ends with the cluster at rest.
     pub(super) async fn round(&mut self) -> Checked {
         match self.dice.below(6) {
             0 | 1 => {
@@ -668,7 +671,7 @@ impl History {
             self.delete_claims(&name, replicas)?;
         }
 
-        // A container that ends reads its file again at the next start.
+        // A container that exits rereads its file at the next start.
         let ends = |file: Option<&str>| file.is_none_or(|file| file.contains("endsTheStart="));
         let has_ended = |(name, pod): (&String, &Value)| {
             ends(pod["metadata"]["annotations"]["started-with"].as_str()).then(|| name.clone())
@@ -688,7 +691,7 @@ impl History {
             if plural == "pods" && object["status"]["podIP"].is_string() {
                 object["status"]["hostIP"] = json!("192.0.2.1");
             } else if plural == "persistentvolumeclaims" && object["status"]["phase"] == "Bound" {
-                // Also a volume that no pod uses grows.
+                // A volume grows even if no pod uses it.
                 let size = object["spec"]["resources"]["requests"].clone();
                 object["status"]["capacity"] = size;
             } else if plural == "services" && object["spec"]["type"] == "LoadBalancer" {

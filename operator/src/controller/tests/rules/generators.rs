@@ -170,7 +170,7 @@ const BACKUP: FieldGenerators = &[
     ("keep", r#"[null, "5m"]"#),
 ];
 
-/// Ends of the paths that the API server lets users set only in a new object.
+/// Suffixes of the paths that the API server lets users set only in a new object.
 const IMMUTABLE: [&str; 5] = [
     "broker.names",
     "bootstrap.restore",
@@ -232,7 +232,8 @@ pub(super) fn set(spec: &mut Value, path: &str, value: Value) {
     }
 }
 
-/// Draws a field of an object and a value for it: one of `among`, or any if that is empty.
+/// Draws a field of an object and a value for it. The field is one of `among`, or any field if
+/// `among` is empty.
 pub(super) fn draw(
     dice: &mut Rng,
     (plural, name): (&str, &str),
@@ -251,7 +252,8 @@ pub(super) fn draw(
     Some((path.clone(), values.swap_remove(dice.below(values.len()))))
 }
 
-/// The paths of our own fields in a schema. Those within Kubernetes' types have no description.
+/// Collects the paths of our own fields in a schema. Fields within Kubernetes types are recognized
+/// by having no description.
 fn declared_paths(schema: &Value, prefix: &str, paths: &mut BTreeSet<String>) {
     let fields = schema.get("items").unwrap_or(schema)["properties"].as_object();
     for (name, field) in fields.into_iter().flatten() {

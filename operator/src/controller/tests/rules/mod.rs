@@ -4,7 +4,7 @@
 //! * [`generators`]: what users write into the objects.
 //! * [`events`]: what users, Kubernetes and accidents do.
 //! * [`oracle`]: the rules. They look at the simulated processes, and use no code of the plan.
-//! * [`remedies`]: what a person does who reads the status.
+//! * [`remedies`]: what an administrator does after reading the status.
 //! * [`tenants`]: objects in another namespace.
 //! * [`accidents`]: histories that were seen on a real Kubernetes.
 //!
@@ -31,16 +31,16 @@ use crate::fixtures::metadata::FakeBrokers;
 
 /// One seed for each theme.
 const SEEDS: Range<u64> = 0..THEMES.len() as u64;
-/// Rounds of a history. After each, the cluster must come to rest.
+/// The number of rounds in a history. After each round, the cluster must come to rest.
 const ROUNDS: usize = 3;
-/// Events in a round, unless it has only one change.
+/// The number of events in a round, except in rounds that make a single change.
 const EVENTS_PER_ROUND: usize = 6;
 const STEP_TIME: Duration = Duration::from_secs(10);
-/// The time of a step while everything waits.
+/// The simulated duration of a step while the cluster is only waiting.
 const IDLE_STEP_TIME: Duration = Duration::from_secs(110);
-/// Steps without a change, after which a person reads the status.
+/// The number of steps without a change after which an administrator reads the status.
 const IDLE_STEPS: usize = 3;
-/// Steps without a change, after which the status must have named a remedy.
+/// The number of steps without a change after which the status must have named a remedy.
 const MAX_IDLE_STEPS: usize = 12;
 const MAX_STEPS_TO_REST: usize = 600;
 
@@ -57,7 +57,7 @@ struct History {
     model: HistoryModel,
     /// Restored objects that have not arrived yet, with their kinds.
     late: Vec<(&'static str, Value)>,
-    /// For the report of a violation.
+    /// The events so far, which are printed when a rule is violated.
     log: Vec<String>,
 }
 
@@ -83,7 +83,7 @@ impl History {
         self.read_cluster(Value::clone)
     }
 
-    /// Saves the copy of the whole object.
+    /// Reads from the RocketCluster object without copying all of it.
     fn read_cluster(&self, read: impl FnOnce(&Value) -> Value) -> Value {
         let state = self.fake.state();
         let cluster = state.all_of("rocketclusters").next();
@@ -152,7 +152,7 @@ impl History {
         Ok(is_done && result.is_ok_and(|action| action == Action::requeue(RESYNC_INTERVAL)))
     }
 
-    /// Takes fewer than `limit` steps.
+    /// Runs a random number of steps below `limit`.
     async fn some_steps(&mut self, limit: usize) -> Checked {
         for _ in 0..self.dice.below(limit) {
             self.step(STEP_TIME).await?;
@@ -160,8 +160,8 @@ impl History {
         Ok(())
     }
 
-    /// Runs until the cluster is as its spec says. A person applies the remedies that the status
-    /// names.
+    /// Runs until the cluster matches its spec. An administrator applies the remedies that the
+    /// status names.
     async fn come_to_rest(&mut self) -> Checked {
         self.log.push("the cluster comes to rest".to_owned());
         self.deliver_late_objects();
@@ -210,7 +210,7 @@ impl History {
     }
 }
 
-/// What went wrong in the history of this seed, with its events.
+/// Runs the history of this seed. If it fails, returns the violation and the events.
 fn run_seed(seed: u64, play: impl AsyncFnOnce(&mut History) -> Checked) -> Option<String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().start_paused(true).build().unwrap();
@@ -230,10 +230,7 @@ fn run_seed(seed: u64, play: impl AsyncFnOnce(&mut History) -> Checked) -> Optio
 
 #[test]
 fn the_six_rules_hold_in_any_history() {
-    let seeds = std::env::var("SIMULATION_SEEDS").map_or(SEEDS, |text| {
-        let (from, to) = text.split_once("..").expect("SIMULATION_SEEDS=from..to");
-        from.parse().unwrap()..to.parse().unwrap()
-    });
+    let seeds = seeds::selected_seeds(SEEDS);
     let failures = Vec::from_iter(seeds.filter_map(|seed| run_seed(seed, History::run)));
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }

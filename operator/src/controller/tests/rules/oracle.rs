@@ -38,13 +38,14 @@ impl SafetyRule {
     }
 }
 
-/// A master must be gone for so many seconds before its group can be given up.
+/// A master must be absent for this many seconds before its group can be declared lost.
 const LOST_AFTER_SECONDS: i64 = 300;
 
 /// A topic that somebody has made on all groups without a RocketTopic.
 const HAND_MADE_TOPIC: &str = "legacy";
 
-/// Each protection: the field that asks for it, its value, and what the pods then have.
+/// For each protection: the spec field that enables it, the field's value, and what the pods must
+/// then have.
 const PROTECTIONS: [(&str, Option<&str>, &str); 4] = [
     ("/security/tls", None, "tls.server.authPeers=true"),
     (
@@ -69,9 +70,10 @@ const PROTECTIONS: [(&str, Option<&str>, &str); 4] = [
 pub(super) struct HistoryModel {
     /// The specs since the cluster was last at rest.
     pub(super) specs: Vec<Value>,
-    /// Topics and consumer groups whose objects have had `whenDeleted: Delete` since then.
+    /// Topics and consumer groups whose objects have had `whenDeleted: Delete` since the cluster
+    /// was last at rest.
     disposable: BTreeSet<String>,
-    /// Those of them whose objects a user has deleted.
+    /// The names in `disposable` whose objects a user has deleted.
     may_be_deleted: BTreeSet<String>,
     /// The passwords of deleted users.
     revoked: BTreeSet<String>,
@@ -83,28 +85,34 @@ pub(super) struct HistoryModel {
     pub(super) restarted: BTreeSet<String>,
     /// The uid of the user that was last seen ready.
     ready_user: Value,
-    /// The spec has changed, or a StatefulSet was scaled, since the cluster was last at rest.
+    /// Whether the spec has changed, or a StatefulSet was scaled, since the cluster was last at
+    /// rest.
     pub(super) may_remove_pods: bool,
-    /// A group has lost all its volumes since then, and the topics that were made by hand.
+    /// Whether a group has lost all its volumes, and thus its manually created topics, since the
+    /// cluster was last at rest.
     has_lost_volumes: bool,
-    /// No other established group had them at that time.
+    /// Whether no other established group had the manually created topics when a group lost its
+    /// volumes.
     has_lost_last_copy: bool,
     /// The groups that have existed since the cluster was last at rest.
     established_groups: BTreeSet<String>,
     /// Groups that were added without old volumes, and have never had a pod.
     pub(super) unused_groups: BTreeSet<String>,
-    /// The rollbacks of the current spec.
+    /// The number of rollbacks of the current spec.
     pub(super) rollbacks: usize,
     is_rolled_back: bool,
-    /// Group and name of the ordered topics since the cluster was last at rest. They may return.
+    /// The ordered topics that each group has had since the cluster was last at rest, as pairs of
+    /// group and topic. They may be recreated there.
     had_topic: BTreeSet<(String, String)>,
-    /// The same for those that had an object at that time. They must return.
+    /// The entries of `had_topic` whose topic had an object when the cluster was last at rest. They
+    /// must be recreated.
     keeps_topic: BTreeSet<(String, String)>,
-    /// The same for those that took sends at that time, until their objects change.
+    /// The entries of `keeps_topic` that accepted messages when the cluster was last at rest. An
+    /// entry is removed when its object changes.
     has_keys: BTreeSet<(String, String)>,
-    /// The record of the topics was lost since then.
+    /// Whether the record of the topics was lost since the cluster was last at rest.
     has_lost_record: bool,
-    /// The tenant's user was ready at rest, and the record has not been lost since.
+    /// Whether the tenant's user was ready at rest, and the record has not been lost since.
     pub(super) knows_tenant_user: bool,
 }
 
@@ -128,7 +136,8 @@ impl HistoryModel {
         }
     }
 
-    /// The operator does not know what was deleted before the cluster got its uid.
+    /// Forgets earlier deletions, because the operator does not know what was deleted before the
+    /// cluster got its uid.
     pub(super) fn note_new_cluster(&mut self) {
         self.revoked.clear();
         self.knows_tenant_user = false;
@@ -139,11 +148,12 @@ impl HistoryModel {
 
 struct PodFacts {
     uid: String,
-    /// The file with which it has started.
+    /// The configuration file with which the pod started.
     file: String,
-    /// Its template is outdated, it fails, or somebody has asked for a restart.
+    /// Whether the pod's template is outdated, the pod is failing, or somebody has requested a
+    /// restart.
     has_reason_to_restart: bool,
-    /// It runs with a fixed role and should be elected, or the reverse.
+    /// Whether the pod runs with a fixed role but should use elections, or the reverse.
     changes_mode: bool,
     is_read_only: bool,
     is_ignored: bool,
@@ -154,9 +164,9 @@ pub(super) struct ClusterFacts {
     pods: BTreeMap<String, PodFacts>,
     /// The topics of each broker group that exists, by StatefulSet.
     topics: BTreeMap<String, BTreeMap<String, TopicSummary>>,
-    /// The groups that take sends.
+    /// The groups that accept messages.
     pub(super) writable: BTreeSet<String>,
-    /// The groups whose volumes go with their StatefulSet.
+    /// The groups whose volumes are deleted with their StatefulSet.
     drops_volumes: BTreeSet<String>,
     has_name_server: bool,
     /// The image of each StatefulSet, and of the console.
@@ -292,7 +302,7 @@ impl History {
             };
             facts.pods.insert(name.clone(), own);
 
-            // A StatefulSet that is made again leaves its pods without an owner.
+            // While a StatefulSet is recreated, its pods have no owner.
             if meta["ownerReferences"] == json!([]) {
                 groups.insert(set);
             }
@@ -312,7 +322,7 @@ impl History {
         facts
     }
 
-    /// The file with which a pod would start now.
+    /// The configuration file with which a pod would start now.
     pub(super) fn file_of(&self, pod: &str) -> Option<String> {
         let state = self.fake.state();
         let (_, files) = state
@@ -325,7 +335,7 @@ impl History {
         self.model.specs.iter().any(test)
     }
 
-    /// Whether the spec wants this group to take sends.
+    /// Whether the spec requires this group to accept messages.
     fn is_wanted_open(&self, set: &str) -> bool {
         let spec = self.spec();
         pool_of(&spec, set).is_some() && !names(&spec["broker"]["fenced"], &format!("{set}-0"))
@@ -363,7 +373,7 @@ impl History {
 
         for kind in ["Ready", "Available"] {
             let condition = self.condition(kind);
-            // A hibernated cluster is as its spec says.
+            // A hibernated cluster matches its spec, although it serves nobody.
             if has_succeeded
                 && condition["status"] == "True"
                 && condition["reason"] != "Hibernated"
@@ -390,7 +400,8 @@ impl History {
 
     fn note_unused_groups(&mut self, before: &ClusterFacts, after: &ClusterFacts) {
         let is_added = |set: &&String| {
-            // Of a group that is open from its start, only a claim without a volume tells that.
+            // If a group is open from the start, only an unbound claim shows that it was never
+            // used.
             (!before.topics.is_empty()
                 || self.fake.state().waits_for_first_consumer && !self.restores())
                 && !before.topics.contains_key(*set)
@@ -410,7 +421,8 @@ impl History {
         })
     }
 
-    /// An image that cannot be pulled reaches no StatefulSet, unless nothing else is known.
+    /// Checks that an image that cannot be pulled reaches no StatefulSet, unless no other image is
+    /// known.
     fn check_images(&self, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
         let is_bad = |image: &String| image.ends_with(":bad");
         for (set, _) in after.images.iter().filter(|(_, image)| is_bad(image)) {
@@ -430,7 +442,8 @@ impl History {
         Ok(())
     }
 
-    /// A topic whose last queues this group had, and has no longer.
+    /// The topics for which this group had writable queues before the step, and that have none
+    /// after it.
     fn last_queues<'a>(
         set: &str,
         before: &'a ClusterFacts,
@@ -445,7 +458,7 @@ impl History {
 
     fn check_other_way(&self, pod: &str, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
         let set = set_of(pod);
-        // The user has said that nothing waits for the pod that such a group lacks.
+        // The user has told the operator not to wait for the missing pod of such a group.
         let is_ignored = |other: &String| {
             !before.writable.contains(other)
                 && before
@@ -514,8 +527,8 @@ impl History {
         }
     }
 
-    /// A group with keys of an ordered topic is not closed, also while it lacks the topic, and
-    /// does not start closed either.
+    /// Checks that a group with keys of an ordered topic is never closed, even while it lacks the
+    /// topic, and does not start closed either.
     fn check_closed_groups(&self, facts: &ClusterFacts) -> Checked {
         if self.model.has_lost_record && self.model.has_lost_volumes {
             return Ok(());
@@ -560,8 +573,8 @@ impl History {
         Ok(())
     }
 
-    /// At rest, an ordered topic is on the groups that had it, also if they have lost their
-    /// volumes.
+    /// Checks that, at rest, an ordered topic is on the groups that had it, even if they have lost
+    /// their volumes.
     fn check_kept_queues(&mut self, facts: &ClusterFacts) -> Checked {
         for (set, topic) in &self.model.keeps_topic {
             let lacks = facts
@@ -582,7 +595,7 @@ impl History {
     fn check_removal(&mut self, set: &str, before: &ClusterFacts) -> Checked {
         self.model.keeps_topic.retain(|(own, _)| own != set);
         self.model.established_groups.remove(set);
-        // A hibernated group has no pods while its StatefulSet is made again.
+        // A hibernated group has no pods while its StatefulSet is recreated.
         if self.is_wanted_open(set) || self.spec()["hibernated"] == true {
             return Ok(());
         }
@@ -616,7 +629,8 @@ impl History {
         Ok(())
     }
 
-    /// The cluster may be deleted at any time. Then Kubernetes deletes the claims that have owners.
+    /// Checks which claims have owners. The cluster may be deleted at any time, and Kubernetes then
+    /// deletes those claims.
     pub(super) fn check_owned_claims(&self) -> Checked {
         let deletes =
             |when: &str| self.any_spec(|spec| spec["broker"]["storage"][when] == "Delete");
@@ -654,7 +668,7 @@ impl History {
             .is_none_or(|at| now - at >= LOST_AFTER_SECONDS)
     }
 
-    /// A group that has none of its former volumes is empty.
+    /// Marks a group as empty if it has none of its former volumes.
     pub(super) fn note_empty_groups(&mut self) {
         let mut state = self.fake.state();
         for set in (0..=MAX_GROUP).map(|group| format!("demo-broker-{group}")) {
@@ -684,7 +698,7 @@ impl History {
         }
     }
 
-    /// Every broker has the protections that all recent specs ask for.
+    /// Checks that every broker has the protections that all recent specs require.
     fn check_protections(&self) -> Checked {
         let state = self.fake.state();
         for (name, pod) in state.all_of("pods") {
@@ -742,7 +756,7 @@ impl History {
             self.model.knows_tenant_user = false;
             self.model.revoked.clear();
         } else if plural == "secrets" {
-            // The operator misses a Secret only when it reads it again.
+            // The operator notices that a Secret is missing only when it reads the Secret again.
             let user = self.fake.get("rocketusers", "app").unwrap_or_default();
             self.model.ready_user = user["metadata"]["uid"].clone();
         } else if plural == "rocketusers" && self.model.ready_user == object["metadata"]["uid"] {
@@ -886,8 +900,8 @@ impl History {
         Ok(())
     }
 
-    /// However a group has come to be, it has the topics of the others. If all have lost the topic,
-    /// a person makes it again.
+    /// Checks that every group has the manually created topic, however the group was created. If
+    /// all groups have lost the topic, an administrator recreates it.
     fn check_hand_made_topic(&mut self, facts: &ClusterFacts) -> Checked {
         let (with, without): (Vec<_>, Vec<_>) = facts
             .topics
@@ -939,7 +953,8 @@ impl History {
         }
     }
 
-    /// All nodes are drained at once, and Kubernetes evicts the brokers that the budgets allow.
+    /// Drains all nodes at once, so that Kubernetes evicts the brokers that the disruption budgets
+    /// allow, and checks the result.
     pub(super) fn check_drain(&mut self, brokers: &[String]) -> Checked {
         let before = self.facts();
         let broker = self.spec()["broker"].take();
@@ -952,7 +967,7 @@ impl History {
         Ok(())
     }
 
-    /// After an upgrade of the operator.
+    /// Checks that the update policy is respected after an upgrade of the operator.
     pub(super) async fn check_update_policy(&mut self, interruption: fn(&mut Self)) -> Checked {
         let images = self.facts().images;
         self.model.restarted.clear();
@@ -971,8 +986,8 @@ impl History {
         Ok(())
     }
 
-    /// With the policy `Manual`, a change that fails and is reverted brings no update, whenever the
-    /// operator is upgraded meanwhile.
+    /// Checks that, with the policy `Manual`, a change that fails and is reverted triggers no
+    /// update, whenever the operator is upgraded in between.
     pub(super) async fn check_failed_change(&mut self) -> Checked {
         let mistakes = [
             ("image.tag", json!("bad")),
@@ -1003,8 +1018,8 @@ impl History {
         Ok(())
     }
 
-    /// In a group that can spare two slaves, one without a node that is ignored does not keep
-    /// another one from restarting.
+    /// Checks that an ignored slave without a node does not block the restart of another slave, in
+    /// a group that can spare two slaves.
     pub(super) async fn check_ignored_pod(&mut self) -> Checked {
         const STEPS: usize = 4;
         let spec = self.spec();
@@ -1029,7 +1044,7 @@ impl History {
         self.come_to_rest().await
     }
 
-    /// One change of a cluster at rest does what `kubectl rocket plan` says.
+    /// Checks that a single change to a cluster at rest does what `kubectl rocket plan` predicts.
     pub(super) async fn check_forecast(&mut self) -> Checked {
         let old = self.spec();
         let before = self.facts();
@@ -1040,7 +1055,8 @@ impl History {
                 .map(|(_, set)| serde_json::from_value::<StatefulSet>(set.clone()).unwrap()),
         );
 
-        // The forecast knows neither the topics on kept volumes, nor those that lost ones had.
+        // The forecast knows neither the topics on retained volumes, nor the topics that lost
+        // volumes had.
         let has_kept_volumes = self
             .fake
             .state()
@@ -1094,7 +1110,7 @@ impl History {
         Ok(())
     }
 
-    /// The cluster is as one that was created with its last spec.
+    /// Checks that the cluster equals `fresh`, which was created directly with the last spec.
     pub(super) fn check_equal(&self, fresh: &Self) -> Checked {
         let essence = |history: &Self| {
             let mut all = BTreeMap::new();

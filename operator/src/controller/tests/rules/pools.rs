@@ -1,11 +1,11 @@
-//! Histories about pools that are written by hand, under the same rules.
+//! Hand-written histories about pools, which are checked against the six rules.
 
 use operator_core::build::ANNOTATION_STORAGE_CLASS;
 
 use super::accidents::play;
 use super::*;
 
-/// The same groups with another class, on other nodes.
+/// Pools with the same groups, but with another storage class and on other nodes.
 fn moved() -> Value {
     json!([{"name": "ssd", "storage": {"size": "2Gi", "storageClassName": "ssd"}, "pod": {"nodeSelector": {"disk": "ssd"}}}])
 }
@@ -15,7 +15,8 @@ fn with_failover() -> Value {
 }
 
 impl History {
-    /// Each broker as `class on disk`: the class of its volume, and the label of its node.
+    /// Formats each broker as `class on disk`: the storage class of its volume, and the label of
+    /// its node.
     fn placements(&self) -> Vec<String> {
         let text = |value: &Value| value.as_str().unwrap_or("any").to_owned();
         Vec::from_iter(self.brokers().iter().filter_map(|name| {

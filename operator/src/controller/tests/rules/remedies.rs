@@ -1,16 +1,16 @@
-//! What a person does who reads the condition `Degraded`, and knows nothing else.
+//! What an administrator does who knows only what the `Degraded` condition says.
 
 use super::events::validated;
 use super::oracle::pool_of;
 use super::*;
 use crate::fixtures::bad_changes::OVER_QUOTA;
 
-/// The text between two others.
+/// Returns the part of `text` between `before` and `after`.
 fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
     Some(text.split_once(before)?.1.split_once(after)?.0)
 }
 
-/// The field of a spec with which servers cannot run.
+/// Returns the spec field, if any, that prevents the servers from running.
 pub(super) fn mistake(spec: &Value) -> Option<&'static str> {
     if ["bad", "crashes"]
         .iter()
@@ -24,7 +24,7 @@ pub(super) fn mistake(spec: &Value) -> Option<&'static str> {
 }
 
 impl History {
-    /// Returns whether the status names a remedy that changes anything.
+    /// Applies the remedy that the status names. Returns whether that changed anything.
     pub(super) async fn apply_remedy(&mut self) -> bool {
         let degraded = self.condition("Degraded");
         let message = degraded["message"].as_str().unwrap_or_default();
@@ -97,7 +97,8 @@ impl History {
         helps
     }
 
-    /// Nobody raises a quota for brokers that are not wanted and have never run.
+    /// Whether the ResourceQuota must be raised. Nobody raises it for surplus brokers that have
+    /// never run.
     fn needs_more_quota(&self) -> bool {
         let spec = self.spec();
         let replicas = validated(&spec, self.version)
@@ -122,7 +123,8 @@ impl History {
             && (state.no_pods.is_empty() || !state.no_pods.keys().all(is_surplus))
     }
 
-    /// Otherwise the operator has to try a correct spec again by itself.
+    /// Whether the operator is done retrying. Until then, it must retry a correct spec without
+    /// help.
     fn has_had_its_retry(&self) -> bool {
         self.model.rollbacks > 1 || self.spec()["updates"]["skipImageCheck"] == true
     }

@@ -17,12 +17,12 @@ pub(super) const OBJECTS: [ObjectName; 6] = [
     ("team/rockettopics", "RocketTopic", "team-refunds"),
     ("team/rocketconsumergroups", "RocketConsumerGroup", "team-mailer"),
     ("team/rocketusers", "RocketUser", USER),
-    // Names of others.
+    // Names that belong to others.
     ("team/rockettopics", "RocketTopic", "orders"),
     ("team/rocketusers", "RocketUser", "intruder"),
 ];
 
-/// Whether an object has a name that its namespace can never have.
+/// Whether an object has a name that can never be granted to its namespace.
 pub(super) fn is_foreign(object: &Value) -> bool {
     let meta = &object["metadata"];
     meta["namespace"] == NAMESPACE && !meta["name"].as_str().unwrap().starts_with(PREFIX)
@@ -44,7 +44,7 @@ impl History {
         prefix.as_str().is_some_and(|own| name.starts_with(own))
     }
 
-    /// The operator has written this to a broker.
+    /// Checks an entry that the operator has written to a broker against the tenant's grant.
     pub(super) fn check_tenant_write(&self, name: &str, entry: &BrokerMetadataEntry) -> Checked {
         let is_tenants = name.starts_with(PREFIX)
             || name.starts_with("intruder")
@@ -64,8 +64,8 @@ impl History {
         Ok(())
     }
 
-    /// At rest, an object that is ready is on the brokers, and a user without a grant or without an
-    /// object is not.
+    /// Checks that, at rest, every ready object is on the brokers, and that users without a grant
+    /// or an object are not.
     pub(super) fn check_tenant_at_rest(&mut self, facts: &ClusterFacts) -> Checked {
         let has_users = self.spec()["security"]["authentication"].is_object();
         let groups_with = |kind: MetadataResourceKind, name: &str| {

@@ -1,4 +1,4 @@
-//! Histories about topics and users that are written by hand, under the same rules.
+//! Hand-written histories about topics and users, which are checked against the six rules.
 
 use operator_core::topics::{BrokerMetadataEntry, MetadataResourceKind, UserAccount};
 

@@ -30,7 +30,7 @@ fn accounts(memory: &FakeMetadataAdmin, broker: &str) -> BTreeMap<String, String
     .collect()
 }
 
-/// Name and password in the user's Secret.
+/// The username and password in the user's Secret.
 fn published(fake: &FakeKube) -> (String, String) {
     let data = secret(fake, USER_SECRET);
     (data["username"].clone(), data["password"].clone())
@@ -83,7 +83,7 @@ async fn a_new_password_is_on_all_brokers_before_it_is_in_the_secret_and_the_old
 #[tokio::test]
 async fn the_secret_is_valid_wherever_a_renewal_is_interrupted() {
     for when in [CrashPoint::Before, CrashPoint::After] {
-        // The notes, the Secret and the status.
+        // Crash at each of the three writes: the notes, the Secret and the status.
         for call in 1..=3 {
             let (fake, memory, shared) = setup_with_user().await;
             let old = published(&fake);
@@ -200,7 +200,7 @@ async fn a_younger_object_gets_no_account_of_a_renewed_user() {
 async fn an_object_never_gets_a_password_that_it_has_not_set() {
     let (fake, memory, shared) = setup_with_user().await;
     let (_, foreign) = published(&fake);
-    // The user stays on the brokers, as one that somebody made by hand.
+    // The user stays on the brokers, as if somebody had created it manually.
     fake.remove(USERS, "billing");
     fake.remove("secrets", USER_SECRET);
     let spec = json!({"clusterRef": {"name": "demo"}, "user": "billing", "bindingSecretRef": {"name": USER_SECRET}});
@@ -248,7 +248,7 @@ async fn a_secret_with_a_password_comes_late_changes_and_goes() {
     }
     assert_eq!(status(&fake)["binding"]["name"], USER_SECRET);
 
-    // The last password stays, also for a group that has lost its volume.
+    // The last password stays in effect, even for a group that has lost its volume.
     deliver(&fake, "mq", "third\n");
     assert_eq!(look().await, "False SecretNotUsable");
     fake.remove("secrets", "vault");
@@ -338,7 +338,7 @@ async fn a_secret_has_addresses_the_ca_and_a_client_certificate_that_follows_the
     assert!(as_server.to_string().contains("usage"), "{as_server}");
     assert!(reconcile_with(json!({})).await == first);
 
-    // The CAs, and whether the certificate is still the first one.
+    // Record the CAs after each round, and whether the certificate is still the first one.
     let mut seen = Vec::new();
     for _ in 0..4 {
         let renewal = json!({"generation": 2, "overlap": "0s"});

@@ -145,7 +145,7 @@ async fn a_new_ordered_topic_waits_until_the_status_has_the_groups_of_the_spec()
         reconcile_once(&fake, &shared).await.unwrap();
         assert_eq!(holders(&memory), groups.concat());
 
-        // One that has its groups does not wait.
+        // A topic that already has its groups does not wait.
         fake.edit("rocketclusters", "demo", |o| {
             o["spec"]["broker"]["groups"] = json!(4)
         });

@@ -6,7 +6,7 @@ use super::*;
 
 const TOPICS: &str = "rockettopics";
 
-/// An operator whose watch of topics reports only when it is told to.
+/// An operator whose topic watch delivers events only when the test triggers them.
 struct WatchingOperator {
     fake: FakeKube,
     brokers: Arc<FakeMetadataAdmin>,
@@ -31,7 +31,8 @@ fn counts(api_reads: usize, api_writes: usize, brokers: &[&str]) -> RequestCount
 }
 
 impl WatchingOperator {
-    /// It has seen the topics `t0`, `t1` and so on, and has not reconciled yet.
+    /// Creates an operator that has seen the topics `t0`, `t1` and so on, but has not reconciled
+    /// yet.
     fn with_topics(count: usize) -> Self {
         let (fake, brokers, shared) = setup();
         let cache = &shared.context.metadata;
@@ -61,13 +62,13 @@ impl WatchingOperator {
         serde_json::from_value(self.fake.get(TOPICS, name).unwrap()).unwrap()
     }
 
-    /// Returns whether the event causes a reconcile.
+    /// Delivers a watch event, and returns whether it triggers a reconcile.
     fn report(&mut self, event: Event<DeserializeGuard<RocketTopic>>) -> bool {
         let cache = &self.shared.context.metadata;
         !self.writer.apply(cache, event).is_empty()
     }
 
-    /// The watch begins again.
+    /// Restarts the watch, which lists all objects again.
     fn list(&mut self) {
         self.report(Event::Init);
         for name in self.fake.names(TOPICS) {
@@ -76,7 +77,7 @@ impl WatchingOperator {
         self.report(Event::InitDone);
     }
 
-    /// Reconciles after this time.
+    /// Advances the clock by `after`, and reconciles.
     async fn reconcile(&self, after: Duration) -> RequestCounts {
         tokio::time::advance(after).await;
         self.fake.state().reads = 0;
@@ -111,7 +112,7 @@ async fn many_topics_cost_one_status_write_each_and_then_almost_nothing() {
     assert!(!operator.report(Event::Apply(operator.object("t0"))));
     assert_eq!(operator.reconcile(Duration::ZERO).await, counts(0, 0, &[]));
 
-    // The operator's own changes have given the tables other versions.
+    // The operator's own writes have changed the versions of the tables.
     assert_eq!(
         operator.reconcile(RESYNC_INTERVAL).await,
         counts(1, 0, &[VERSIONS, reads].concat())
@@ -183,7 +184,7 @@ async fn drift_is_repaired_in_time_while_other_objects_change() {
     }
     assert_eq!(operator.brokers.has("b"), ["t0=8", "x=8", "y=8", "z=8"]);
 
-    // A status that somebody else has written is a change.
+    // A status that somebody else has written is treated as a change.
     let stale = |o: &mut Value| o["status"] = operator_core::api::initial_status();
     operator.fake.edit(TOPICS, "x", stale);
     assert!(operator.report(Event::Apply(operator.object("x"))));
@@ -207,7 +208,7 @@ async fn a_late_watch_deletes_nothing_and_an_interrupted_one_forgets_nothing() {
     operator.reconcile(Duration::ZERO).await;
     assert_eq!(operator.brokers.has("a"), ["orders=8", "other=8"]);
 
-    // A pass for one name has kept the note about the other.
+    // The reconcile of one topic has kept the deletion note of the other.
     operator.fake.remove(TOPICS, "other");
     operator.list();
     operator.reconcile(Duration::ZERO).await;

@@ -63,7 +63,7 @@ impl TenantRig {
         self.fake.get(plural, name).unwrap()["status"].take()
     }
 
-    /// What the first broker has, without the cluster's own user.
+    /// The names on the first broker, except for the cluster's own user.
     fn names(&self) -> Vec<String> {
         let mut all = self.brokers.has("a");
         all.retain(|name| name != "admin=null");
@@ -80,7 +80,7 @@ impl TenantRig {
         secrets::contents(&serde_json::from_value(secret).unwrap())
     }
 
-    /// The topics `t-gone` and `t-kept`, and the user `t-app`.
+    /// A rig with the topics `t-gone` and `t-kept`, and the user `t-app`.
     async fn with_objects() -> Self {
         let rig = Self::new(json!({})).await;
         rig.apply(TOPICS, "t-gone", json!({"whenDeleted": "Delete"}));
@@ -122,7 +122,7 @@ async fn a_deleted_namespace_takes_only_what_its_objects_say() {
 async fn a_withdrawn_grant_revokes_users_and_deletes_no_topic() {
     for tenants in [json!([]), json!([{"namespace": "team", "prefix": "u-"}])] {
         let mut rig = TenantRig::with_objects().await;
-        // Also if the operator cannot look into the namespace any more.
+        // This also holds if the operator can no longer read the namespace.
         if tenants == json!([]) {
             rig.restart(&["shop"]).await;
         }
@@ -142,7 +142,7 @@ async fn objects_that_cannot_be_seen_are_not_deleted_ones() {
     rig.reconcile().await;
     assert_eq!(rig.names(), ALL);
 
-    // The watches of `team` deliver nothing. Its lists fail, and then they work.
+    // The watches of `team` deliver nothing. Its list requests fail at first, and then succeed.
     rig.restart(&["shop", "team"]).await;
     let cache = &rig.shared.context.metadata;
     for kind in [RocketTopic::KIND, RocketUser::KIND] {
@@ -474,7 +474,7 @@ async fn queues_count_against_the_quota_until_the_brokers_lose_them() {
     let rig = TenantRig::new(json!({"queues": 6})).await;
     rig.apply(TOPICS, "t-a", json!({"queues": 5}));
     rig.reconcile().await;
-    // Brokers do not take this change.
+    // The brokers reject this change.
     rig.apply(
         TOPICS,
         "t-a",
