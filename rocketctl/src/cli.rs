@@ -1,4 +1,5 @@
-//! The command line. Exit codes: 0 done, 1 failed, 2 wrong use.
+//! Parses the command line and dispatches to the commands. The exit code is 0 on success, 1 on
+//! failure and 2 on a usage error.
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -39,24 +40,24 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Start a RocketCluster on this computer, or apply files to one that runs
+    /// Start a RocketCluster on this computer, or apply files to a running one
     Up(LocalClusterUpArgs),
     /// Stop a local cluster and keep its data
     Down(LocalClusterDownArgs),
-    /// Show the pods of local clusters, or with -n the brokers of any cluster
+    /// Show the pods of local clusters or, with -n, the brokers of any cluster
     Status(LocalClusterStatusArgs),
     /// Show the logs of a local cluster
     Logs(LocalPodLogsArgs),
-    /// Run all servers and the console in one process, for tests of applications
+    /// Run all servers and the console in one process, for application tests
     Standalone(StandaloneArgs),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completion {
         /// The shell that will load the script
         shell: clap_complete::Shell,
     },
-    /// Convert manifests of apache/rocketmq-operator, or StatefulSets, to a RocketCluster
+    /// Convert rocketmq-operator, KubeBlocks or StatefulSet manifests to a RocketCluster
     Convert(ConvertToRocketClusterArgs),
-    /// Compare stopped stores, or convert that of a DLedger group of Apache RocketMQ
+    /// Compare the stores of stopped brokers, or convert an Apache RocketMQ DLedger store
     #[command(subcommand)]
     Store(crate::store::StoreCommand),
     /// Send messages
@@ -66,7 +67,7 @@ enum Command {
     /// Create, list, describe and delete topics
     #[command(subcommand)]
     Topic(admin::topic::TopicCommand),
-    /// Show clusters
+    /// Show clusters and their brokers
     #[command(subcommand)]
     Cluster(admin::cluster::ClusterCommand),
     /// Show and configure brokers
@@ -77,7 +78,7 @@ enum Command {
     /// Show stored messages
     #[command(subcommand)]
     Message(admin::message::MessageCommand),
-    /// List and resend the messages that a group has failed to consume
+    /// List and resend the messages that a consumer group has failed to consume
     #[command(subcommand)]
     DeadLetter(admin::dead_letter::DeadLetterCommand),
     /// List and diagnose consumer groups, and reset their offsets
@@ -92,32 +93,32 @@ enum Command {
     /// Back up a broker group, and restore it to a point in time
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Check a cluster, and say what is wrong and what to do
+    /// Check a cluster, and report problems and how to fix them
     Health(admin::health::HealthArgs),
-    /// Show the cluster in a browser
+    /// Serve the web console
     Console(ConsoleArgs),
-    /// Put load on a broker and measure
+    /// Put load on a broker and measure its performance
     #[cfg(target_os = "linux")]
     #[command(subcommand)]
     Bench(crate::bench::BenchCommand),
-    /// Run a name server: `rocketctl mqnamesrv -h`
+    /// Run a name server (see `rocketctl mqnamesrv -h`)
     #[command(name = "mqnamesrv", disable_help_flag = true)]
-    NameServer(#[command(flatten)] MulticallPassthroughArgs),
-    /// Run a controller without a name server: `rocketctl mqcontroller -c FILE`
+    NameServer(#[command(flatten)] PassthroughArgs),
+    /// Run a controller without a name server, as in `rocketctl mqcontroller -c FILE`
     #[command(name = "mqcontroller", disable_help_flag = true)]
-    Controller(#[command(flatten)] MulticallPassthroughArgs),
-    /// Run a broker: `rocketctl mqbroker -h`
+    Controller(#[command(flatten)] PassthroughArgs),
+    /// Run a broker (see `rocketctl mqbroker -h`)
     #[command(name = "mqbroker", disable_help_flag = true)]
-    Mqbroker(#[command(flatten)] MulticallPassthroughArgs),
-    /// Run mqadmin's commands, with the same output: `rocketctl mqadmin -h`
+    Mqbroker(#[command(flatten)] PassthroughArgs),
+    /// Run mqadmin's commands, with the same output (see `rocketctl mqadmin -h`)
     #[command(name = "mqadmin", visible_alias = "admin", disable_help_flag = true)]
-    Mqadmin(#[command(flatten)] MulticallPassthroughArgs),
-    /// Manage clusters in Kubernetes, also as `kubectl rocket`
+    Mqadmin(#[command(flatten)] PassthroughArgs),
+    /// Manage clusters in Kubernetes (also available as `kubectl rocket`)
     #[command(name = "kubectl-rocket", disable_help_flag = true)]
-    Plugin(#[command(flatten)] MulticallPassthroughArgs),
-    /// Stop all name servers or brokers on this machine: `rocketctl mqshutdown -h`
+    Plugin(#[command(flatten)] PassthroughArgs),
+    /// Stop all name servers or brokers on this computer (see `rocketctl mqshutdown -h`)
     #[command(name = "mqshutdown", disable_help_flag = true)]
-    Shutdown(#[command(flatten)] MulticallPassthroughArgs),
+    Shutdown(#[command(flatten)] PassthroughArgs),
 }
 
 impl Command {
@@ -141,93 +142,116 @@ impl Command {
         )
     }
 
-    /// Why a global option has no effect on this command, if so. Such a call is refused, because
-    /// its response would be about another cluster than the user thinks.
+    /// Returns why a global option has no effect on this command, or `None` if it has one. Such a
+    /// call is rejected, because it would act on a different cluster than the user expects.
     fn unsupported_option_reason(&self, option: &str) -> Option<&'static str> {
         match (self, option) {
-            (Self::Up(_), "local") => Some("the file names the cluster"),
+            (Self::Up(_), "local") => Some("the file determines the cluster"),
             (Self::Up(_) | Self::Down(_) | Self::Logs(_), "namesrv") => {
                 Some("it works only with clusters that run on this computer")
             }
-            (Self::Standalone(_), _) => Some("it runs servers of its own"),
-            (Self::Convert(_) | Self::Store(_), _) => Some("it reads only files"),
+            (Self::Standalone(_), _) => Some("it runs its own servers"),
+            (Self::Convert(_) | Self::Store(_), _) => Some("it only works on files"),
             #[cfg(target_os = "linux")]
-            (Self::Bench(_), "namesrv") => Some("give the broker with --broker"),
+            (Self::Bench(_), "namesrv") => Some("specify the broker with --broker"),
             _ => None,
         }
     }
 }
 
-/// Only needed for the list of commands: [`MulticallProgram::pick`] handles these commands before
-/// the command line is parsed.
+/// Placeholder arguments that let a command appear in the help. [`MulticallProgram::pick`] handles
+/// these commands before the command line is parsed.
 #[derive(Args, Debug)]
-struct MulticallPassthroughArgs {
+struct PassthroughArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     _args: Vec<String>,
 }
 
+/// Runs the program that `args` select, and returns its exit code.
 pub fn main(mut args: Vec<OsString>) -> ExitCode {
-    if args
+    let is_health_probe = args
         .get(1)
-        .is_some_and(|first| first == container::health::OPTION)
-    {
+        .is_some_and(|first| first == container::health::OPTION);
+    if is_health_probe {
         return container::health::check();
     }
+
+    // Commands written for Apache's image wrap the program in a shell, as in `sh mqbroker`.
     if MulticallProgram::pick(&args).is_none() {
         args = match start_command::unwrap(args, &container::installation::variable) {
             Ok(args) => args,
             Err(error) => return finish("rocketctl", Err(error.into())),
         };
     }
-    let args = match MulticallProgram::pick(&args) {
-        Some((MulticallProgram::Admin, args)) => {
-            return match mqadmin::parse(args) {
-                Ok(call) => {
-                    report_healthy();
-                    let result = exit_on_stop_signal().and_then(|()| mqadmin::run(call));
-                    finish("mqadmin", result)
-                }
-                Err(e) => explain(&e),
-            };
+
+    match MulticallProgram::pick(&args) {
+        Some((MulticallProgram::Admin, args)) => run_mqadmin(args),
+        Some((MulticallProgram::Plugin, args)) => run_kubectl_plugin(args),
+        Some((program, args)) => program.run(args),
+        None => run_rocketctl(&args),
+    }
+}
+
+fn run_mqadmin(args: &[OsString]) -> ExitCode {
+    match mqadmin::parse(args) {
+        Ok(call) => {
+            report_healthy();
+            let result = exit_on_stop_signal().and_then(|()| mqadmin::run(call));
+            finish("mqadmin", result)
         }
-        Some((MulticallProgram::Plugin, args)) => {
-            output::outlive_reader();
-            return match kubernetes::parse(args) {
-                Ok(cli) => finish("kubectl rocket", kubernetes::run(cli)),
-                Err(e) => explain(&e),
-            };
-        }
-        Some((role, args)) => return role.run(args),
-        None => args,
-    };
-    let code = run_arguments(&args);
-    let lenient = Cli::command().ignore_errors(true);
+        Err(e) => print_parse_error(&e),
+    }
+}
+
+fn run_kubectl_plugin(args: &[OsString]) -> ExitCode {
+    output::outlive_reader();
+    match kubernetes::parse(args) {
+        Ok(cli) => finish("kubectl rocket", kubernetes::run(cli)),
+        Err(e) => print_parse_error(&e),
+    }
+}
+
+fn run_rocketctl(args: &[OsString]) -> ExitCode {
+    let code = run_arguments(args);
+
+    // For `health`, the exit codes 1 and 2 describe the cluster, so a failure of the command itself
+    // needs a different code.
+    let lenient_parser = Cli::command().ignore_errors(true);
     let is_health = |matches: ArgMatches| matches.subcommand_name() == Some("health");
-    // 1 and 2 are verdicts there.
-    if code != ExitCode::SUCCESS && lenient.try_get_matches_from(&args).is_ok_and(is_health) {
+    if code != ExitCode::SUCCESS
+        && lenient_parser
+            .try_get_matches_from(args)
+            .is_ok_and(is_health)
+    {
         return ExitCode::from(admin::health::EXIT_UNKNOWN);
     }
     code
 }
 
+/// Parses and runs one of `rocketctl`'s own commands.
 fn run_arguments(args: &[OsString]) -> ExitCode {
     let cli = match parse(args) {
         Ok(cli) => cli,
-        Err(e) => return explain(&e),
+        Err(e) => return print_parse_error(&e),
     };
+
     let global = cli.global.clone();
     let needs_brokers = cli.command.needs_registered_brokers();
     let result = run(cli).map_err(|error| {
         let is_unanswered = error
             .chain()
             .any(|cause| matches!(cause.downcast_ref(), Some(AdminError::Invoke(_))));
-        let reason = (needs_brokers && !is_unanswered).then(|| missing_brokers(&global));
-        reason.flatten().unwrap_or(error)
+        if needs_brokers && !is_unanswered {
+            missing_brokers_error(&global).unwrap_or(error)
+        } else {
+            error
+        }
     });
     finish("rocketctl", result)
 }
 
-/// A container without a broker or a name server is healthy while its command runs.
+/// Answers the container's health check. A container that runs neither a broker nor a name server
+/// is healthy as long as its command runs.
 fn report_healthy() {
     container::health::serve(None, || Ok::<(), Infallible>(()));
 }
@@ -235,29 +259,32 @@ fn report_healthy() {
 fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     let matches = help::decorate(Cli::command()).try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|e| e.format(&mut Cli::command()))?;
+
     cli.global.is_remote = is_given(&matches, "namesrv");
     if cli.global.local.is_some() && !cli.global.is_remote {
-        // An option counts more than a variable.
+        // `--local` takes precedence over the `NAMESRV_ADDR` environment variable.
         cli.global.namesrv = None;
     }
-    for (option, shown) in [("namesrv", "-n"), ("local", "--local")] {
+
+    for (option, flag) in [("namesrv", "-n"), ("local", "--local")] {
         if is_given(&matches, option)
-            && let Some(why) = cli.command.unsupported_option_reason(option)
+            && let Some(reason) = cli.command.unsupported_option_reason(option)
         {
             let name = matches.subcommand_name().unwrap_or_default();
-            let message = format!("`rocketctl {name}` does not use {shown}: {why}");
+            let message = format!("`rocketctl {name}` does not use {flag}: {reason}");
             return Err(Cli::command().error(ErrorKind::ArgumentConflict, message));
         }
     }
     Ok(cli)
 }
 
-/// Whether the user wrote the option in this call. A variable of the shell counts for the commands
-/// that can use it.
+/// Whether the option was written on the command line, rather than taken from the environment.
+/// Commands that cannot use an environment variable simply ignore it.
 fn is_given(matches: &ArgMatches, option: &str) -> bool {
     matches.value_source(option) == Some(ValueSource::CommandLine)
 }
 
+/// Prints the error, if there is one, and returns the exit code.
 fn finish(program: &str, result: anyhow::Result<()>) -> ExitCode {
     let Err(e) = result else {
         return ExitCode::SUCCESS;
@@ -265,56 +292,60 @@ fn finish(program: &str, result: anyhow::Result<()>) -> ExitCode {
     if is_closed_pipe(&e) {
         return ExitCode::SUCCESS;
     }
+
     if program == "mqadmin" {
         eprintln!("{program}: {e:#}");
     } else {
-        eprintln!("{program}: {}", in_plain_words(&e));
+        eprintln!("{program}: {}", format_error(&e));
     }
     ExitCode::FAILURE
 }
 
-/// The chain of causes, without response codes that say nothing to a user.
-fn in_plain_words(error: &anyhow::Error) -> String {
-    let name = |address: &String| local_pod_at(address).unwrap_or_else(|| address.clone());
+/// Formats the chain of causes for a user. Local pods appear by name, and generic response codes
+/// are omitted.
+fn format_error(error: &anyhow::Error) -> String {
+    let server_name = |address: &String| local_pod_at(address).unwrap_or_else(|| address.clone());
     let causes = error.chain().map(|cause| match cause.downcast_ref() {
         Some(AdminError::Invoke(InvokeError::Timeout(address, limit))) => {
-            InvokeError::Timeout(name(address), *limit).to_string()
+            InvokeError::Timeout(server_name(address), *limit).to_string()
         }
         Some(AdminError::Invoke(InvokeError::Closed(address))) => {
-            InvokeError::Closed(name(address)).to_string()
+            InvokeError::Closed(server_name(address)).to_string()
         }
         Some(AdminError::Refused {
             address,
             code: SYSTEM_ERROR | REQUEST_CODE_NOT_SUPPORTED,
             remark,
-        }) if !remark.is_empty() => format!("{} refuses: {remark}", name(address)),
+        }) if !remark.is_empty() => format!("{} refuses: {remark}", server_name(address)),
         _ => cause.to_string(),
     });
     Vec::from_iter(causes).join(": ")
 }
 
-/// The true reason of a failure while the name servers know no broker: topics and groups then seem
-/// to be missing.
-fn missing_brokers(global: &GlobalArgs) -> Option<anyhow::Error> {
+/// Returns an error if no broker is registered with the name servers. In that state topics and
+/// groups appear to be missing, which would hide the real cause of a failure.
+fn missing_brokers_error(global: &GlobalArgs) -> Option<anyhow::Error> {
     let name_servers = global.name_servers().ok()?;
-    let known = block_on(async {
+    let cluster_info = block_on(async {
         let admin = crate::client::admin(&name_servers).with_timeout(admin::names::PROBE_TIMEOUT);
         Ok(admin.cluster_info().await?)
     });
-    let see = match local_cluster_of(&name_servers) {
+
+    let hint = match local_cluster_of(&name_servers) {
         Some(_) => "`rocketctl status` shows why",
         None => "start one, and check its namesrvAddr",
     };
-    let is_empty = known.ok()?.broker_addr_table.is_empty();
-    is_empty.then(|| anyhow::anyhow!("no broker is registered with {name_servers}: {see}"))
+    let is_empty = cluster_info.ok()?.broker_addr_table.is_empty();
+    is_empty.then(|| anyhow::anyhow!("no broker is registered with {name_servers}: {hint}"))
 }
 
-fn explain(error: &clap::Error) -> ExitCode {
+/// Prints clap's output, which is a usage error, the help or the version, and returns its exit code.
+fn print_parse_error(error: &clap::Error) -> ExitCode {
     let _ = error.print();
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-/// Whether the reader of the output has gone, as in `rocketctl … | head`. This is not a failure.
+/// Whether the reader of the output has exited, as in `rocketctl … | head`. This is not a failure.
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
     error.chain().any(|c| {
         c.downcast_ref::<std::io::Error>()
@@ -322,7 +353,8 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
     })
 }
 
-fn run(cli: Cli) -> anyhow::Result<()> {
+/// Sets up the health check, signal handling, credentials and output for the command.
+fn prepare_process(cli: &Cli) -> anyhow::Result<()> {
     let global = &cli.global;
     if !matches!(cli.command, Command::Standalone(_)) {
         report_healthy();
@@ -330,39 +362,37 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     if !cli.command.handles_stop_signals() {
         exit_on_stop_signal()?;
     }
-    // Backups connect to no RocketMQ server, so they need no user. The sidecar has a secret key
-    // without an access key, to verify the operator's requests.
+
+    // Backups do not connect to a RocketMQ server, so they need no credentials. Reading them would
+    // fail in the sidecar, which has a secret key (to verify the operator's requests) but no access
+    // key.
     if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
         connect_as(CliCredentialSources {
             prefers_local_credentials: matches!(cli.command, Command::Up(_) | Command::Status(_)),
             ..global.identity()?
         });
     }
-    // These two exist only for their output, and may never end by themselves.
+
+    // `consume` and `logs` exist only for their output and may run forever, so they must end when
+    // their reader does.
     if !matches!(cli.command, Command::Consume(_) | Command::Logs(_)) {
         output::outlive_reader();
     }
+
+    Ok(())
+}
+
+fn run(cli: Cli) -> anyhow::Result<()> {
+    prepare_process(&cli)?;
+
+    let global = &cli.global;
     match cli.command {
         Command::Up(args) => commands::up(&global.data_root()?, &args),
         Command::Down(mut args) => {
             args.cluster = global.local_cluster(args.cluster);
             commands::down(&global.data_root()?, &args)
         }
-        Command::Status(args)
-            if global.is_remote || args.cluster.is_none() && global.has_remote_variable() =>
-        {
-            anyhow::ensure!(
-                args.cluster.is_none() && global.local.is_none(),
-                "with -n there is no local cluster to select"
-            );
-            let list = admin::cluster::ClusterListArgs::new(args.output);
-            let list = admin::cluster::ClusterCommand::List(list);
-            block_on(admin::cluster::run(&global.name_servers()?, list))
-        }
-        Command::Status(mut args) => {
-            args.cluster = global.local_cluster(args.cluster);
-            commands::status(&global.data_root()?, &args)
-        }
+        Command::Status(args) => run_status(global, args),
         Command::Logs(mut args) => {
             args.cluster = global.local_cluster(args.cluster);
             commands::logs(&global.data_root()?, &args)
@@ -390,13 +420,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::DeadLetter(command) => {
             block_on(admin::dead_letter::run(&global.name_servers()?, command))
         }
-        Command::Completion { shell } => {
-            // The generator panics if the output is closed.
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "rocketctl", &mut script);
-            output::print(&String::from_utf8(script)?);
-            Ok(())
-        }
+        Command::Completion { shell } => print_completion(shell),
         Command::Quota(command) => block_on(admin::quota::run(global, command)),
         Command::User(command) => block_on(admin::user::run(global, command)),
         Command::Backup(command) => block_on(crate::backup::run(&command)),
@@ -425,6 +449,31 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             )
         }
     }
+}
+
+/// Shows the brokers of a remote cluster if one is selected, and otherwise the local clusters.
+fn run_status(global: &GlobalArgs, mut args: LocalClusterStatusArgs) -> anyhow::Result<()> {
+    let is_remote = global.is_remote || (args.cluster.is_none() && global.has_remote_variable());
+    if !is_remote {
+        args.cluster = global.local_cluster(args.cluster);
+        return commands::status(&global.data_root()?, &args);
+    }
+
+    anyhow::ensure!(
+        args.cluster.is_none() && global.local.is_none(),
+        "-n cannot be combined with the name of a local cluster"
+    );
+    let list_args = admin::cluster::ClusterListArgs::new(args.output);
+    let command = admin::cluster::ClusterCommand::List(list_args);
+    block_on(admin::cluster::run(&global.name_servers()?, command))
+}
+
+fn print_completion(shell: clap_complete::Shell) -> anyhow::Result<()> {
+    // Generate into a buffer, because the generator panics if the output is closed.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "rocketctl", &mut script);
+    output::print(&String::from_utf8(script)?);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -544,7 +593,8 @@ mod tests {
         }
     }
 
-    /// The operator writes this command line, and only this test keeps the two consistent.
+    /// The operator generates the console pod's command line, and only this test checks that
+    /// `rocketctl` accepts it.
     #[test]
     fn the_console_of_a_pod_starts() {
         use operator_core::build::{CONSOLE_PORT, build};
@@ -579,7 +629,7 @@ mod tests {
     #[test]
     fn the_commands_that_help_with_an_alert_exist() {
         let page = include_str!("../../docs/monitoring.md");
-        // Whole lines of examples, and commands within sentences.
+        // Commands appear both as whole example lines and inside sentences.
         let examples = page.lines().map(|line| line.split("  #").next().unwrap());
         let mut seen = 0;
         for text in examples.chain(page.split('`')) {

@@ -15,14 +15,16 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
         .block_on(work)
 }
 
-/// As whom this process connects to servers.
+/// The sources of the credentials and TLS settings with which this process connects to servers.
 #[derive(Clone, Default)]
 pub(crate) struct CliCredentialSources {
-    /// What the user says.
+    /// The settings from options, environment variables and files.
     pub(crate) user_supplied_config: ClientConfig,
-    /// The local clusters, whose users and certificates need not be given.
+    /// The directory of the local clusters. Their credentials and certificates are found
+    /// automatically.
     pub(crate) local_clusters: Option<LocalClustersRootDir>,
-    /// Those count even if others are given: the command manages these clusters.
+    /// Whether a local cluster's credentials override `user_supplied_config`. This is set for
+    /// commands that manage local clusters.
     pub(crate) prefers_local_credentials: bool,
 }
 
@@ -33,7 +35,7 @@ pub(crate) fn connect_as(identity: CliCredentialSources) {
     *IDENTITY.lock() = Some(identity);
 }
 
-/// The settings of a new client for these servers, `host:port` separated by `;`.
+/// Returns the settings for a new client of `servers`, a list of `host:port` separated by `;`.
 pub(crate) fn client(servers: &str) -> ClientConfig {
     let identity = IDENTITY.lock().clone().unwrap_or_default();
     let access = identity.local_clusters.and_then(|root| {
@@ -42,10 +44,12 @@ pub(crate) fn client(servers: &str) -> ClientConfig {
             None
         })
     });
+
     let mut config = identity.user_supplied_config;
     if let Some(access) = access {
         if identity.prefers_local_credentials {
-            (config.credentials, config.tls) = (None, None);
+            config.credentials = None;
+            config.tls = None;
         }
         if let Err(error) = access.complete(&mut config) {
             eprintln!("warning: {error:#}");
@@ -66,7 +70,7 @@ pub(crate) fn local_pod_at(address: &str) -> Option<String> {
     Some(pods.find(|pod| pod.address == address)?.name)
 }
 
-/// The address of the broker with exactly this name, if the name servers are of a local cluster.
+/// The address of the broker with exactly this name, if the name servers belong to a local cluster.
 pub(crate) fn local_broker_named(name_servers: &str, name: &str) -> Option<String> {
     let mut pods = local_cluster_of(name_servers)?.pods.into_iter();
     let pod = pods.find(|pod| pod.name == name && pod.configured_role.is_some())?;
@@ -77,7 +81,7 @@ pub(crate) fn admin(name_servers: &str) -> AdminClient {
     AdminClient::new(RemotingClient::new(client(name_servers)), name_servers)
 }
 
-/// For requests to one broker, without name servers.
+/// Creates an admin client that talks to a single broker and uses no name servers.
 pub(crate) fn broker_admin(broker: &str) -> AdminClient {
     AdminClient::new(RemotingClient::new(client(broker)), "")
 }

@@ -1,4 +1,4 @@
-//! The question before a command hides or deletes messages.
+//! The confirmation prompt of commands that skip or delete messages.
 
 use std::io::IsTerminal as _;
 
@@ -8,22 +8,23 @@ use clap::Args;
 /// What a command is about to do to messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageLossToConfirm {
-    /// They stay stored, but consumers do not get them. This is easily done by mistake, so a script
-    /// must say `--yes`.
+    /// The messages stay stored, but consumers skip them. This is easily done by mistake, so a
+    /// script must pass `--yes`.
     Hidden,
-    /// They are deleted, which is what the command is for. A script goes ahead.
+    /// The messages are deleted, which is the purpose of the command. A script needs no `--yes`.
     Deleted,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct ConfirmArgs {
-    /// Hide or delete messages without a question. Without a terminal, hiding them needs this
+    /// Skip the confirmation prompt. Scripts need this for commands that make consumers skip
+    /// messages
     #[arg(short = 'y', long)]
     yes: bool,
 }
 
 impl ConfirmArgs {
-    /// The question for `--accept-loss`, if that is given.
+    /// Asks for confirmation if `--accept-loss` was given.
     pub(crate) fn confirm_loss(&self, accept_loss: bool) -> Result<()> {
         if !accept_loss {
             return Ok(());
@@ -34,20 +35,22 @@ impl ConfirmArgs {
         )
     }
 
-    /// Fails unless the command may go ahead. Call it before the first change. `effect` is a
-    /// sentence without its period.
+    /// Asks the user to confirm `effect`, a sentence without its period, and fails unless the
+    /// command may proceed. Call this before the first change.
     pub(crate) fn confirm(&self, loss: MessageLossToConfirm, effect: &str) -> Result<()> {
         if self.yes {
             return Ok(());
         }
+
         let input = std::io::stdin();
         if !input.is_terminal() {
             ensure!(
                 loss == MessageLossToConfirm::Deleted,
-                "{effect}. Nothing was changed; add --yes to do it"
+                "{effect}. Nothing was changed; add --yes to proceed"
             );
             return Ok(());
         }
+
         eprint!("{effect}. Continue? [y/N] ");
         let mut answer = String::new();
         input.read_line(&mut answer)?;

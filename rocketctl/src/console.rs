@@ -11,38 +11,39 @@ use clap::Args;
 use remoting::{ClientConfig, RemotingClient, listen};
 use tokio_util::sync::CancellationToken;
 
-/// A page does not wait this long; it shows what has not answered as unknown.
+/// Short timeouts keep pages responsive: a server that does not respond in time is shown as
+/// unknown.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args, Debug)]
 pub(crate) struct ConsoleArgs {
-    /// Address to listen on. Without --sign-in, everybody who reaches it can read all messages
+    /// Address to listen on. Without --sign-in, anyone who can reach it can read all messages
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = default_address())]
     listen: SocketAddr,
-    /// Let pages change the cluster, for example create topics and reset offsets (default: they
-    /// only show it)
+    /// Allow changes to the cluster, such as creating topics and resetting offsets (default:
+    /// read-only)
     #[arg(long)]
     allow_changes: bool,
-    /// Everybody has to sign in with a user of the brokers, whose permissions then decide what
-    /// pages show and change
+    /// Require signing in as a broker user. That user's permissions determine what can be viewed
+    /// and changed
     #[arg(long)]
     sign_in: bool,
-    /// People sign in at a proxy, which sends their name in this header, such as X-Forwarded-User.
-    /// The console acts as the user of the brokers with this name, so it needs the credentials of a
-    /// super user
+    /// Trust an authenticating proxy that sends the user name in this header, such as
+    /// X-Forwarded-User. The console acts as the broker user with that name, so it needs the
+    /// credentials of a super user
     #[arg(long, value_name = "HEADER", value_parser = str::parse::<console::HeaderName>)]
     user_header: Option<console::HeaderName>,
-    /// Address or network of this proxy, such as 10.0.0.0/8; may be repeated (default: this
-    /// computer)
+    /// Address or network of the authenticating proxy, such as 10.0.0.0/8; may be repeated
+    /// (default: this computer)
     #[arg(long, value_name = "ADDRESS", requires = "user_header", value_parser = console::network)]
     proxy: Vec<console::IpNet>,
-    /// Another name under which browsers reach a console that listens on a loopback address; may be
-    /// repeated
+    /// Additional host name that browsers may use when the console listens on a loopback address;
+    /// may be repeated
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
-    /// Path below which a proxy serves the console, such as /console, if the proxy does not send
-    /// X-Forwarded-Prefix
+    /// Path prefix under which a proxy serves the console, such as /console. Needed only if the
+    /// proxy does not send X-Forwarded-Prefix
     #[arg(long, value_name = "PATH", value_parser = path)]
     path: Option<String>,
 }
@@ -52,7 +53,7 @@ fn path(text: &str) -> Result<String> {
     if path.is_empty() || console::is_valid_base_path(path) {
         Ok(path.to_owned())
     } else {
-        bail!("a plain path such as /console is expected")
+        bail!("expected a plain path such as /console")
     }
 }
 
@@ -60,7 +61,8 @@ pub(crate) fn default_address() -> SocketAddr {
     (Ipv4Addr::LOCALHOST, console::DEFAULT_PORT).into()
 }
 
-/// A port that is open already, so that nobody learns too late that it is in use.
+/// A console whose port is already bound, so that a port conflict is reported before anything else
+/// starts.
 pub(crate) struct ConsoleServer {
     listener: listen::UnregisteredTcpListener,
     address: SocketAddr,
@@ -79,7 +81,7 @@ impl ConsoleServer {
         })
     }
 
-    /// Opens the default port, or any other one if it is in use.
+    /// Binds the default port, or any free port if the default is in use.
     pub(crate) fn open_any(settings: console::ConsoleSettings) -> Result<Self> {
         let address = default_address();
         Self::open(address, settings.clone()).or_else(|error| {
@@ -107,15 +109,17 @@ impl ConsoleServer {
             ..crate::client::client(name_servers)
         };
         if self.settings.requires_sign_in && self.settings.auth_proxy.is_none() {
-            // People bring their own users.
+            // Requests use the credentials of whoever has signed in.
             config.credentials = None;
         }
-        // A console runs longer than some certificates are valid.
+
+        // Reload the certificates when they change, because the console may outlive them.
         let stop = CancellationToken::new();
-        let _end = stop.clone().drop_guard();
+        let _stop_on_return = stop.clone().drop_guard();
         if let Some(tls) = &config.tls {
             tokio::spawn(Arc::clone(tls).watch(stop));
         }
+
         let admin =
             AdminClient::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT);
         let listener = self.listener.register()?;
@@ -123,7 +127,7 @@ impl ConsoleServer {
         Ok(())
     }
 
-    /// Serves on a thread of its own until the process ends.
+    /// Serves on a dedicated thread until the process exits.
     pub(crate) fn spawn(self, name_servers: String) -> Result<()> {
         std::thread::Builder::new()
             .name("console".to_owned())
@@ -149,14 +153,16 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
         path_prefix: args.path.clone().unwrap_or_default(),
         ..console::ConsoleSettings::default()
     };
+
     let console = ConsoleServer::open(args.listen, settings.clone())?;
     crate::client::block_on(async {
-        // Before the first line, after which a script may send a signal.
+        // Install the signal handlers before printing the URL, because a script may send a signal
+        // as soon as it sees that line.
         let stopped = crate::signals::stop_signal()?;
         say!("{} shows {name_servers}", console.url());
         if !args.listen.ip().is_loopback() && !settings.requires_sign_in {
             eprintln!(
-                "warning: without --sign-in, everybody who reaches this address can read all messages{}",
+                "warning: without --sign-in, anyone who can reach this address can read all messages{}",
                 if args.allow_changes {
                     " and change the cluster"
                 } else {
@@ -164,6 +170,7 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
                 }
             );
         }
+
         tokio::select! {
             served = console.serve(name_servers) => served,
             _ = stopped => Ok(()),

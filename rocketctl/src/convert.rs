@@ -1,6 +1,6 @@
-//! `rocketctl convert`: makes a RocketCluster of the `Broker` and `NameService` objects of
-//! apache/rocketmq-operator, of a `Cluster` of KubeBlocks, or of StatefulSets that run Apache
-//! RocketMQ, and says what is lost.
+//! `rocketctl convert`: generates a RocketCluster from the `Broker` and `NameService` objects of
+//! apache/rocketmq-operator, from a KubeBlocks `Cluster`, or from StatefulSets that run Apache
+//! RocketMQ. It warns about everything that cannot be carried over.
 
 mod kubeblocks;
 
@@ -19,7 +19,8 @@ use crate::output::print;
 
 #[derive(Args, Debug)]
 pub(crate) struct ConvertToRocketClusterArgs {
-    /// Files with the old objects and their ConfigMaps, as `kubectl get -o yaml` writes them
+    /// File with the existing objects and their ConfigMaps, as written by `kubectl get -o yaml`;
+    /// may be repeated
     #[arg(short = 'f', long = "file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
 }
@@ -28,8 +29,8 @@ pub(crate) fn run(args: &ConvertToRocketClusterArgs) -> Result<()> {
     let mut objects = Vec::new();
     for file in &args.files {
         let text = manifest::read(file)?;
-        let found = manifest::objects(&text);
-        objects.extend(found.with_context(|| file.display().to_string())?);
+        let file_objects = manifest::objects(&text);
+        objects.extend(file_objects.with_context(|| file.display().to_string())?);
     }
     for converted in convert(&objects)? {
         print(&converted.text()?);
@@ -37,21 +38,21 @@ pub(crate) fn run(args: &ConvertToRocketClusterArgs) -> Result<()> {
     Ok(())
 }
 
-/// A RocketCluster, and what it cannot take over.
+/// A generated RocketCluster, with warnings about what could not be carried over.
 #[derive(Debug)]
 struct ConvertedRocketClusterManifest {
     cluster: Value,
-    /// Sentences.
+    /// One sentence for each difference from the old cluster.
     warnings: Vec<String>,
 }
 
 impl ConvertedRocketClusterManifest {
     fn text(&self) -> Result<String> {
         let mut text = String::from(
-            "---\n# Made by `rocketctl convert`. The messages are still in the old volumes; docs/migration.md says how to move them.\n",
+            "---\n# Made by `rocketctl convert`. The messages are still in the old volumes; docs/migration.md explains how to move them.\n",
         );
         if !self.warnings.is_empty() {
-            text += "# What is not the same:\n";
+            text += "# Differences from the old cluster:\n";
         }
         for sentence in &self.warnings {
             text += &format!("# - {}\n", sentence.replace('\n', " "));
@@ -65,52 +66,68 @@ const OLD_GROUP: &str = "rocketmq.apache.org/";
 /// Upstream's default of `brokerClusterName`.
 const DEFAULT_CLUSTER_NAME: &str = "DefaultCluster";
 
-fn convert(objects: &[Value]) -> Result<Vec<ConvertedRocketClusterManifest>> {
-    let of_old_operator = |kind: &str| -> Vec<&Value> {
-        let is_it = |o: &&Value| {
-            let group = o["apiVersion"].as_str().unwrap_or_default();
-            o["kind"] == kind && group.starts_with(OLD_GROUP)
-        };
-        objects.iter().filter(is_it).collect()
+/// The objects of one of the kinds that apache/rocketmq-operator defines.
+fn old_operator_objects<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> {
+    let has_kind = |object: &&Value| {
+        let api_version = object["apiVersion"].as_str().unwrap_or_default();
+        object["kind"] == kind && api_version.starts_with(OLD_GROUP)
     };
-    let name_service = of_old_operator("NameService").first().copied();
-    let mut converted: Vec<ConvertedRocketClusterManifest> = of_old_operator("Broker")
-        .into_iter()
-        .map(|broker| convert_broker(broker, name_service, objects))
-        .collect();
+    objects.iter().filter(has_kind).collect()
+}
+
+fn convert(objects: &[Value]) -> Result<Vec<ConvertedRocketClusterManifest>> {
+    let name_service = old_operator_objects(objects, "NameService")
+        .first()
+        .copied();
+    let mut converted: Vec<ConvertedRocketClusterManifest> =
+        old_operator_objects(objects, "Broker")
+            .into_iter()
+            .map(|broker| convert_broker(broker, name_service, objects))
+            .collect();
     converted.extend(kubeblocks::convert(objects));
+
+    // Operators generate StatefulSets too, so StatefulSets are only the last resort.
     if converted.is_empty() {
         converted.extend(convert_stateful_sets(objects));
     }
     let Some(first) = converted.first_mut() else {
         bail!(
-            "there is no Broker of apache/rocketmq-operator in the files, no RocketMQ Cluster of KubeBlocks, and no StatefulSet that runs mqbroker"
+            "nothing to convert: the files contain no Broker of apache/rocketmq-operator, no KubeBlocks Cluster that runs RocketMQ, and no StatefulSet that runs mqbroker"
         );
     };
+
+    convert_auxiliary_objects(objects, first);
+    converted.iter_mut().for_each(remove_rejected_keys);
+    Ok(converted)
+}
+
+/// Adds a warning for each `Controller`, `Console` and `TopicTransfer` of the old operator, and
+/// enables the new console if the old cluster had one.
+fn convert_auxiliary_objects(objects: &[Value], converted: &mut ConvertedRocketClusterManifest) {
     for (kind, sentence) in [
         (
             "Controller",
-            "the name servers elect the masters (spec.broker.failover)",
+            "no longer needed, because the name servers elect the masters (spec.broker.failover)",
         ),
         (
             "Console",
-            "the new operator runs a console of its own (spec.console); Apache's works with the new cluster, too",
+            "the new operator runs its own console (spec.console); Apache's console also works with the new cluster",
         ),
         (
             "TopicTransfer",
-            "it is not carried on; check that no topic is half moved",
+            "the transfer is not continued; check that no topic is only partly moved",
         ),
     ] {
-        for object in of_old_operator(kind) {
+        for object in old_operator_objects(objects, kind) {
             if kind == "Console" {
-                first.cluster["spec"]["console"] = json!({});
+                converted.cluster["spec"]["console"] = json!({});
             }
             let name = name_of(object);
-            first.warnings.push(format!("{kind} {name}: {sentence}"));
+            converted
+                .warnings
+                .push(format!("{kind} {name}: {sentence}"));
         }
     }
-    converted.iter_mut().for_each(remove_rejected_keys);
-    Ok(converted)
 }
 
 fn name_of(object: &Value) -> &str {
@@ -121,7 +138,7 @@ fn number(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
-/// Who chooses the master of a group.
+/// How the master of a broker group is elected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum MasterElectionBackend {
     #[default]
@@ -140,84 +157,48 @@ const CONTROLLER_KEYS: [&str; 6] = [
     "minInSyncReplicas",
 ];
 
-/// What is known of the old brokers, whoever ran them.
+/// What is known about the old brokers, independent of how they were deployed.
 #[derive(Default)]
 struct LegacyClusterToConvert<'a> {
     name: String,
     broker_group_count: i64,
     slaves_per_broker_group: i64,
     election: MasterElectionBackend,
-    /// The old operator says SYNC or ASYNC, and otherwise the files do.
+    /// The old operator's `replicationMode`. If it is `None`, `brokerRole` in the files decides.
     is_sync_replication: Option<bool>,
-    /// Text of broker.conf.
+    /// The contents of the `broker.conf` files.
     broker_confs: Vec<&'a str>,
     warnings: Vec<String>,
 }
 
 impl LegacyClusterToConvert<'_> {
-    /// The spec without what only one source has.
+    /// Builds the part of the spec that is common to all sources: the mode and `spec.broker`.
     fn spec(&mut self) -> Map<String, Value> {
-        let mut config = Map::new();
-        let mut waits = self.is_sync_replication;
-        for file in &self.broker_confs {
-            let Ok(properties) = Properties::parse(file.as_bytes()) else {
-                self.warnings
-                    .push("broker.conf cannot be read as a property file".to_owned());
-                continue;
-            };
-            for property in properties.iter() {
-                if property.key == "brokerRole" {
-                    waits = waits.or(Some(property.value == "SYNC_MASTER"));
-                } else {
-                    config.insert(property.key.clone(), property.value.clone().into());
-                }
-            }
-        }
-        let is_security = |key: &str| {
-            AUTHENTICATION_KEYS
-                .iter()
-                .chain(&TLS_KEYS)
-                .any(|own| *own == key)
-        };
-        let removed = config
-            .iter()
-            .filter(|(key, value)| is_security(key) && *value != "false");
-        let removed = Vec::from_iter(removed.map(|(key, _)| key.as_str())).join(", ");
-        if !removed.is_empty() {
-            self.warnings.push(format!("{removed}: the new cluster is open to everybody until you set spec.security, and make a RocketUser for each account"));
-        }
-        config.retain(|key, _| !is_security(key));
+        let (mut config, is_sync) = self.read_broker_confs();
+        self.remove_security_keys(&mut config);
+
         let mut failover = None;
         let (mode, replicas) = match (self.election, self.slaves_per_broker_group) {
             (MasterElectionBackend::Controller, slaves) => {
-                let (mode, settings) = self.failover(&mut config, waits == Some(true));
+                let (mode, settings) = self.failover(&mut config, is_sync);
                 failover = Some(settings);
                 if slaves == 0 {
                     self.warnings
-                        .push("each group gets a slave, which failover needs".to_owned());
+                        .push("each group gets a slave, because failover needs one".to_owned());
                 }
                 (mode, slaves.max(1) + 1)
             }
             (MasterElectionBackend::DLedger, slaves) => {
-                // A majority needs an odd number of members.
-                let members = ((slaves + 1) | 1).clamp(3, 9);
-                if members != slaves + 1 {
-                    self.warnings.push(format!(
-                        "{} brokers in a group become {members}, because groups elect their master by majority",
-                        slaves + 1
-                    ));
-                }
-                ("dledger", members)
+                ("dledger", self.dledger_group_size(slaves + 1))
             }
             (MasterElectionBackend::None, 0) if self.broker_group_count == 1 => {
                 ("single-master", 1)
             }
             (MasterElectionBackend::None, 0) => ("multi-master", 1),
-            (MasterElectionBackend::None, slaves) if waits == Some(true) => {
-                ("2m-2s-sync", slaves + 1)
-            }
+            (MasterElectionBackend::None, slaves) if is_sync => ("2m-2s-sync", slaves + 1),
             (MasterElectionBackend::None, slaves) => ("2m-2s-async", slaves + 1),
         };
+
         let broker = json!({"groups": self.broker_group_count, "replicasPerGroup": replicas, "config": config});
         let mut spec = Map::new();
         spec.insert("mode".to_owned(), mode.into());
@@ -228,41 +209,105 @@ impl LegacyClusterToConvert<'_> {
         spec
     }
 
-    /// Takes the keys of controller mode out of `config`. Returns the mode and
-    /// `spec.broker.failover` that mean the same to our broker.
+    /// Merges the `broker.conf` files. Returns all keys except `brokerRole`, and whether replication
+    /// is synchronous.
+    fn read_broker_confs(&mut self) -> (Map<String, Value>, bool) {
+        let mut config = Map::new();
+        let mut is_sync = self.is_sync_replication;
+
+        for file in &self.broker_confs {
+            let Ok(properties) = Properties::parse(file.as_bytes()) else {
+                self.warnings
+                    .push("broker.conf cannot be read as a property file".to_owned());
+                continue;
+            };
+            for property in properties.iter() {
+                if property.key == "brokerRole" {
+                    is_sync = is_sync.or(Some(property.value == "SYNC_MASTER"));
+                } else {
+                    config.insert(property.key.clone(), property.value.clone().into());
+                }
+            }
+        }
+
+        (config, is_sync == Some(true))
+    }
+
+    /// Removes the authentication and TLS keys, which `spec.security` replaces, and warns about those
+    /// that were in use.
+    fn remove_security_keys(&mut self, config: &mut Map<String, Value>) {
+        let is_security = |key: &str| {
+            AUTHENTICATION_KEYS
+                .iter()
+                .chain(&TLS_KEYS)
+                .any(|security_key| *security_key == key)
+        };
+
+        let used_keys: Vec<&str> = config
+            .iter()
+            .filter(|(key, value)| is_security(key) && *value != "false")
+            .map(|(key, _)| key.as_str())
+            .collect();
+        if !used_keys.is_empty() {
+            let key_list = used_keys.join(", ");
+            self.warnings.push(format!("{key_list}: the new cluster is open to everyone until you set spec.security and create a RocketUser for each account"));
+        }
+
+        config.retain(|key, _| !is_security(key));
+    }
+
+    /// Rounds the size of a DLedger group up to an odd number and limits it to the range from 3 to 9,
+    /// with a warning if that changes it.
+    fn dledger_group_size(&mut self, old_size: i64) -> i64 {
+        let size = (old_size | 1).clamp(3, 9);
+        if size != old_size {
+            self.warnings.push(format!(
+            "each group gets {size} brokers instead of {old_size}, because groups elect their master by majority"
+        ));
+        }
+        size
+    }
+
+    /// Removes the keys of controller mode from `config`. Returns the equivalent `spec.mode` and
+    /// `spec.broker.failover`.
     fn failover(
         &mut self,
         config: &mut Map<String, Value>,
         is_sync_master: bool,
     ) -> (&'static str, Value) {
         let value = |key: &str| config.get(key).and_then(Value::as_str);
-        let is_several = |key| value(key).and_then(|n| n.parse::<i64>().ok()) > Some(1);
-        let waited = value("allAckInSyncStateSet") == Some("true") || is_several("inSyncReplicas");
-        let durability = if is_several("minInSyncReplicas") {
+        let exceeds_one = |key| value(key).and_then(|n| n.parse::<i64>().ok()) > Some(1);
+        let waits_for_slaves =
+            value("allAckInSyncStateSet") == Some("true") || exceeds_one("inSyncReplicas");
+        let durability = if exceeds_one("minInSyncReplicas") {
             "Required"
         } else {
             "Preferred"
         };
+
         config.retain(|key, _| !CONTROLLER_KEYS.contains(&key.as_str()));
-        if !waited && !is_sync_master {
+        if !waits_for_slaves && !is_sync_master {
             return ("2m-2s-async", json!({}));
         }
-        if !waited {
-            self.warnings.push("sends now wait for a slave; in Apache's controller mode, SYNC_MASTER alone does not make them wait".to_owned());
+        if !waits_for_slaves {
+            self.warnings.push("the master now waits for a slave before it acknowledges a message; in Apache's controller mode, SYNC_MASTER alone does not have this effect".to_owned());
         }
         ("2m-2s-sync", json!({"dataDurability": durability}))
     }
 
+    /// Wraps `spec` in a RocketCluster, after adjusting the number of name servers and the name.
     fn converted(self, mut spec: Map<String, Value>) -> ConvertedRocketClusterManifest {
         let mut warnings = self.warnings;
         if self.election == MasterElectionBackend::Controller {
-            let before = spec.get("nameServer").map_or(0, |n| number(&n["replicas"]));
-            let replicas = if before >= 5 { 5 } else { 3 };
-            if before != 0 && before != replicas {
-                warnings.push(format!("{before} name servers become {replicas}, because they elect the masters by majority"));
+            let old_replicas = spec.get("nameServer").map_or(0, |n| number(&n["replicas"]));
+            let replicas = if old_replicas >= 5 { 5 } else { 3 };
+            if old_replicas != 0 && old_replicas != replicas {
+                warnings.push(format!("there are {replicas} name servers instead of {old_replicas}, because they elect the masters by majority"));
             }
             add(&mut spec, "nameServer", "replicas", Some(replicas.into()));
         }
+
+        // Make the name valid for a RocketCluster.
         let mut name = self.name.to_ascii_lowercase().replace(['.', '_'], "-");
         if !name.starts_with(|c: char| c.is_ascii_lowercase()) {
             name = format!("mq-{name}");
@@ -270,8 +315,9 @@ impl LegacyClusterToConvert<'_> {
         name.truncate(MAX_NAME_LENGTH);
         let name = name.trim_end_matches('-');
         if name != self.name {
-            warnings.push(format!("the object {} is named {name} now", self.name));
+            warnings.push(format!("the object {} is renamed to {name}", self.name));
         }
+
         let cluster = json!({
             "apiVersion": format!("{GROUP}/{VERSION}"),
             "kind": "RocketCluster",
@@ -282,7 +328,7 @@ impl LegacyClusterToConvert<'_> {
     }
 }
 
-/// Fields that mean the same in the pod settings of a RocketCluster.
+/// Pod settings that carry over unchanged, as pairs of the old and the new field name.
 const POD_FIELDS: [(&str, &str); 7] = [
     ("affinity", "affinity"),
     ("tolerations", "tolerations"),
@@ -310,20 +356,22 @@ fn pod_settings(old: &Value) -> Map<String, Value> {
         .collect()
 }
 
-/// Size and class of a volume claim template.
+/// The size and storage class of a volume claim template, as a `storage` setting.
 fn storage(claim: &Value) -> Option<Value> {
     let size = claim["spec"]["resources"]["requests"]["storage"].as_str()?;
-    let by_annotation =
+    let annotated_class =
         &claim["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
-    let class = claim["spec"]["storageClassName"].as_str();
-    let class = class.or(by_annotation.as_str());
+    let class = claim["spec"]["storageClassName"]
+        .as_str()
+        .or(annotated_class.as_str());
     Some(match class {
         Some(class) => json!({"size": size, "storageClassName": class}),
         None => json!({"size": size}),
     })
 }
 
-/// Adds settings to `spec.broker` or `spec.nameServer`.
+/// Sets a field of `spec.broker` or `spec.nameServer`, unless the value is missing, null or an
+/// empty object.
 fn add(spec: &mut Map<String, Value>, part: &str, field: &str, value: Option<Value>) {
     let is_empty = |value: &Value| value.as_object().is_some_and(Map::is_empty);
     if let Some(value) = value.filter(|value| !value.is_null() && !is_empty(value)) {
@@ -332,26 +380,35 @@ fn add(spec: &mut Map<String, Value>, part: &str, field: &str, value: Option<Val
     }
 }
 
-/// Adds what `Broker` and `NameService` have in common.
-fn add_common(spec: &mut Map<String, Value>, part: &str, object: &Value, lost: &mut Vec<String>) {
+/// Adds the settings that the old operator's `Broker` and `NameService` have in common.
+fn add_common(
+    spec: &mut Map<String, Value>,
+    part: &str,
+    object: &Value,
+    warnings: &mut Vec<String>,
+) {
     let old = &object["spec"];
     let kind = object["kind"].as_str().unwrap_or_default();
-    let about = format!("{kind} {}", name_of(object));
+    let title = format!("{kind} {}", name_of(object));
+
     add(spec, part, "resources", Some(old["resources"].clone()));
     add(spec, part, "pod", Some(pod_settings(old).into()));
+
     match old["storageMode"].as_str() {
         Some("StorageClass") => {
             add(spec, part, "storage", storage(&old["volumeClaimTemplates"][0]));
         }
         Some("HostPath") => {
             let path = old["hostPath"].as_str().unwrap_or_default();
-            lost.push(format!("{about}: the data in {path} of the nodes is not used; the pods get volume claims of the default size, set storage.size"));
+            warnings.push(format!("{title}: the data in {path} on the nodes is not used; the pods get volume claims of the default size, so set storage.size"));
         }
-        _ => lost.push(format!("{about}: its data ended with each pod; now it stays in volume claims of the default size, set storage.size")),
+        _ => warnings.push(format!("{title}: its data used to be deleted with each pod; it is now kept in volume claims of the default size, so set storage.size")),
     }
+
     if old["hostNetwork"] == true {
-        lost.push(format!("{about}: hostNetwork: clients outside of the Kubernetes cluster reached it by the addresses of the nodes, which are others now"));
+        warnings.push(format!("{title}: hostNetwork: clients outside the Kubernetes cluster used the node addresses, but the new cluster has different addresses"));
     }
+
     let names: Vec<&str> = old["env"]
         .as_array()
         .into_iter()
@@ -359,7 +416,7 @@ fn add_common(spec: &mut Map<String, Value>, part: &str, object: &Value, lost: &
         .filter_map(|variable| variable["name"].as_str())
         .collect();
     if !names.is_empty() {
-        lost.push(format!("{about}: the variables {} were for the start script and the JVM, which the new images do not have", names.join(", ")));
+        warnings.push(format!("{title}: the environment variables {} are left out; they configured the start script and the JVM, which the new images do not have", names.join(", ")));
     }
 }
 
@@ -381,43 +438,53 @@ fn convert_broker(
         is_sync_replication: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
         ..LegacyClusterToConvert::default()
     };
-    old.broker_confs = files_of(&spec["volumes"], objects, &mut old.warnings);
-    let mut new = old.spec();
-    // The old operator named the brokers after the object, so producers and offsets find them
-    // again.
-    add(&mut new, "broker", "namePrefix", Some(name.into()));
-    add_common(&mut new, "broker", broker, &mut old.warnings);
+    old.broker_confs = config_files(&spec["volumes"], objects, &mut old.warnings);
+
+    let mut new_spec = old.spec();
+    // The old operator named the brokers after the object. Keep these names, so that producers and
+    // stored offsets still refer to the right brokers.
+    add(&mut new_spec, "broker", "namePrefix", Some(name.into()));
+    add_common(&mut new_spec, "broker", broker, &mut old.warnings);
+
     if let Some(service) = name_service {
         let replicas = service["spec"]["size"].clone();
-        add(&mut new, "nameServer", "replicas", Some(replicas));
-        add_common(&mut new, "nameServer", service, &mut old.warnings);
+        add(&mut new_spec, "nameServer", "replicas", Some(replicas));
+        add_common(&mut new_spec, "nameServer", service, &mut old.warnings);
     }
+
     if spec["nameServers"]
         .as_str()
         .is_some_and(|list| !list.is_empty())
     {
-        old.warnings.push(format!("Broker {name}: spec.nameServers: the new cluster has name servers of its own; give clients the address in status.nameServers.address"));
+        old.warnings.push(format!("Broker {name}: spec.nameServers: the new cluster has its own name servers; give clients the address in status.nameServers.address"));
     }
-    old.converted(new)
+
+    old.converted(new_spec)
 }
 
-/// The texts of `*.conf` and `*.properties` in the ConfigMaps of these volumes.
-fn files_of<'a>(volumes: &Value, objects: &'a [Value], lost: &mut Vec<String>) -> Vec<&'a str> {
+/// Returns the contents of the `*.conf` and `*.properties` files in the ConfigMaps of these
+/// volumes.
+fn config_files<'a>(
+    volumes: &Value,
+    objects: &'a [Value],
+    warnings: &mut Vec<String>,
+) -> Vec<&'a str> {
     let mut files = Vec::new();
     for volume in volumes.as_array().into_iter().flatten() {
         let Some(name) = volume["configMap"]["name"].as_str() else {
             continue;
         };
-        let map = objects
+        let config_map = objects
             .iter()
             .find(|o| o["kind"] == "ConfigMap" && name_of(o) == name);
-        let Some(map) = map else {
-            lost.push(format!(
-                "the ConfigMap {name} is not in the files: add it with another -f, or its keys are missing here"
+        let Some(config_map) = config_map else {
+            warnings.push(format!(
+                "the ConfigMap {name} is not in the files: its settings are left out unless you add it with another -f"
             ));
             continue;
         };
-        let data = map["data"].as_object().into_iter().flatten();
+
+        let data = config_map["data"].as_object().into_iter().flatten();
         let is_config = |key: &str| key.ends_with(".conf") || key.ends_with(".properties");
         files.extend(
             data.filter(|(key, _)| is_config(key))
@@ -427,40 +494,48 @@ fn files_of<'a>(volumes: &Value, objects: &'a [Value], lost: &mut Vec<String>) -
     files
 }
 
-/// StatefulSets that run Apache's programs: those with masters, those with slaves, and the name
-/// servers.
-fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterManifest> {
-    let runs = |program: &str| -> Vec<&Value> {
-        let is_it = |o: &&Value| {
-            let containers = o["spec"]["template"]["spec"]["containers"].to_string();
-            o["kind"] == "StatefulSet" && containers.contains(program)
-        };
-        objects.iter().filter(is_it).collect()
+/// The StatefulSets whose containers mention `program`.
+fn stateful_sets_running<'a>(objects: &'a [Value], program: &str) -> Vec<&'a Value> {
+    let runs_program = |object: &&Value| {
+        let containers = object["spec"]["template"]["spec"]["containers"].to_string();
+        object["kind"] == "StatefulSet" && containers.contains(program)
     };
-    let brokers = runs("mqbroker");
-    let first = *brokers.first()?;
-    let mut old = LegacyClusterToConvert {
-        name: name_of(first).to_owned(),
-        ..LegacyClusterToConvert::default()
-    };
-    let mut names = BTreeSet::new();
-    let mut cluster_name = None;
-    for set in brokers {
+    objects.iter().filter(runs_program).collect()
+}
+
+/// The trimmed value of `key` in the first property file that has it.
+fn find_property(files: &[&str], key: &str) -> Option<String> {
+    files.iter().find_map(|file| {
+        let properties = Properties::parse(file.as_bytes()).ok()?;
+        properties.get(key).map(|value| value.trim().to_owned())
+    })
+}
+
+/// The names by which clients know the old brokers.
+#[derive(Default)]
+struct LegacyNames {
+    /// The distinct values of `brokerName`.
+    brokers: BTreeSet<String>,
+    /// The first value of `brokerClusterName`.
+    cluster: Option<String>,
+}
+
+/// Derives the topology and configuration of `old` from the StatefulSets of its brokers.
+fn read_broker_sets<'a>(
+    old: &mut LegacyClusterToConvert<'a>,
+    broker_sets: &[&Value],
+    objects: &'a [Value],
+) -> LegacyNames {
+    let mut names = LegacyNames::default();
+    let mut masters: i64 = 0;
+    let mut slaves: i64 = 0;
+
+    for set in broker_sets {
         let replicas = set["spec"]["replicas"].as_i64().unwrap_or(1);
-        let files = files_of(
-            &set["spec"]["template"]["spec"]["volumes"],
-            objects,
-            &mut old.warnings,
-        );
-        let value = |key: &str| -> Option<String> {
-            files
-                .iter()
-                .find_map(|file| {
-                    let properties = Properties::parse(file.as_bytes()).ok()?;
-                    properties.get(key).map(str::to_owned)
-                })
-                .map(|value| value.trim().to_owned())
-        };
+        let volumes = &set["spec"]["template"]["spec"]["volumes"];
+        let files = config_files(volumes, objects, &mut old.warnings);
+        let value = |key: &str| find_property(&files, key);
+
         for (key, election) in [
             ("enableDLegerCommitLog", MasterElectionBackend::DLedger),
             ("enableControllerMode", MasterElectionBackend::Controller),
@@ -469,56 +544,79 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterMani
                 old.election = election;
             }
         }
-        // With elections the configured role means nothing.
+
+        // The configured role only matters without elections.
         if old.election == MasterElectionBackend::None
             && value("brokerRole").as_deref() == Some("SLAVE")
         {
-            old.slaves_per_broker_group += replicas;
+            slaves += replicas;
             continue;
         }
-        old.broker_group_count += replicas;
-        names.extend(value("brokerName"));
-        cluster_name = cluster_name.or_else(|| value("brokerClusterName"));
+
+        masters += replicas;
+        names.brokers.extend(value("brokerName"));
+        if names.cluster.is_none() {
+            names.cluster = value("brokerClusterName");
+        }
         if old.broker_confs.is_empty() {
             old.broker_confs = files;
         }
     }
+
+    // With elections, there is one master for each `brokerName`, however the members of a group
+    // are spread over StatefulSets.
     if old.election != MasterElectionBackend::None {
-        // The members of a group are in one StatefulSet or in several, and have the same name.
-        let groups = i64::try_from(names.len()).unwrap_or(1).max(1);
-        (old.broker_group_count, old.slaves_per_broker_group) = (
-            groups,
-            (old.broker_group_count + old.slaves_per_broker_group - groups).max(0),
-        );
+        let members = masters + slaves;
+        masters = i64::try_from(names.brokers.len()).unwrap_or(1).max(1);
+        slaves = (members - masters).max(0);
     }
-    old.broker_group_count = old.broker_group_count.max(1);
-    old.slaves_per_broker_group =
-        (old.slaves_per_broker_group + old.broker_group_count - 1) / old.broker_group_count;
+
+    // Round the number of slaves per group up.
+    let groups = masters.max(1);
+    old.broker_group_count = groups;
+    old.slaves_per_broker_group = (slaves + groups - 1) / groups;
+    names
+}
+
+/// Converts the StatefulSets that run Apache RocketMQ's masters, slaves and name servers. Returns
+/// `None` if no StatefulSet runs a broker.
+fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedRocketClusterManifest> {
+    let broker_sets = stateful_sets_running(objects, "mqbroker");
+    let first = *broker_sets.first()?;
+    let mut old = LegacyClusterToConvert {
+        name: name_of(first).to_owned(),
+        ..LegacyClusterToConvert::default()
+    };
+    let names = read_broker_sets(&mut old, &broker_sets, objects);
     let mut new = old.spec();
+
     // A migration needs the old names, and they cannot be changed later.
-    let cluster_name = cluster_name.unwrap_or_else(|| DEFAULT_CLUSTER_NAME.to_owned());
+    let cluster_name = names
+        .cluster
+        .unwrap_or_else(|| DEFAULT_CLUSTER_NAME.to_owned());
     new.insert("clusterName".to_owned(), cluster_name.into());
     remove_name_keys(&mut new);
-    if i64::try_from(names.len()) == Ok(old.broker_group_count) {
-        add(&mut new, "broker", "names", Some(json!(names)));
+    if i64::try_from(names.brokers.len()) == Ok(old.broker_group_count) {
+        add(&mut new, "broker", "names", Some(json!(names.brokers)));
     } else {
         let prefix = name_of(first);
         add(&mut new, "broker", "namePrefix", Some(prefix.into()));
-        old.warnings.push(format!("the files do not have one brokerName for each group, so they become {prefix}-0 and so on: a migration needs the old ones in spec.broker.names"));
+        old.warnings.push(format!("the files do not have one brokerName for each group, so they become {prefix}-0 and so on; for a migration, list the old names in spec.broker.names"));
     }
+
     add_from_stateful_set(&mut new, "broker", first);
-    if let Some(servers) = runs("mqnamesrv").first() {
+    if let Some(servers) = stateful_sets_running(objects, "mqnamesrv").first() {
         let replicas = servers["spec"]["replicas"].clone();
         add(&mut new, "nameServer", "replicas", Some(replicas));
         add_from_stateful_set(&mut new, "nameServer", servers);
     }
-    old.warnings.push(
-        "the memory of the JVM: resources that were made for it can be smaller now".to_owned(),
-    );
+
+    old.warnings
+        .push("resources were sized for the JVM's memory use and can now be reduced".to_owned());
     Some(old.converted(new))
 }
 
-/// Takes the keys out of `spec.broker.config` that have become fields.
+/// Removes the keys from `spec.broker.config` that are now fields of the spec.
 fn remove_name_keys(spec: &mut Map<String, Value>) {
     if let Some(config) = spec["broker"]["config"].as_object_mut() {
         config.retain(|key, _| !["brokerName", "brokerClusterName"].contains(&key.as_str()));
@@ -538,16 +636,19 @@ fn add_from_stateful_set(spec: &mut Map<String, Value>, part: &str, set: &Value)
     );
 }
 
-/// Takes out of `config` what the operator refuses, with its reason.
+/// Validates the converted cluster as the operator would. Each problem becomes a warning, and
+/// rejected keys are removed from `spec.broker.config`.
 fn remove_rejected_keys(converted: &mut ConvertedRocketClusterManifest) {
     const CONFIG: &str = "spec.broker.config.";
     let Ok(cluster) = serde_json::from_value(converted.cluster.clone()) else {
-        let sentence = "a field has an unexpected type: `rocketctl up` names it";
+        let sentence =
+            "a field has an unexpected type; run `rocketctl up` with this file to see which one";
         return converted.warnings.push(sentence.to_owned());
     };
     let Err(invalid) = validate(&cluster, &OperatorDefaults::default()) else {
         return;
     };
+
     for problem in invalid.0 {
         if let Some(key) = problem.path.strip_prefix(CONFIG)
             && let Some(config) = converted.cluster["spec"]["broker"]["config"].as_object_mut()
@@ -567,7 +668,7 @@ mod tests {
         let mut all = convert(&objects).unwrap();
         assert_eq!(all.len(), 1);
         let converted = all.remove(0);
-        // What comes out can be applied.
+        // The output must be a valid manifest.
         manifest::parse(&converted.text().unwrap(), None).unwrap();
         converted
     }
@@ -693,7 +794,7 @@ mod tests {
     }
 
     #[test]
-    fn modes() {
+    fn the_mode_follows_from_the_old_topology() {
         for (fields, mode, replicas) in [
             ("size: 1, replicaPerGroup: 0", "single-master", 1),
             ("size: 3, replicaPerGroup: 0", "multi-master", 1),

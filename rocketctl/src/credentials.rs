@@ -1,4 +1,4 @@
-//! The user as which this program signs its requests.
+//! Finds the credentials with which this program signs its requests.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,20 +6,24 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use remoting::Credentials;
 
-/// Reads a file as upstream's tools have it (`conf/tools.yml`). Without one, `ROCKETMQ_ACCESS_KEY`
-/// and `ROCKETMQ_SECRET_KEY` count, then the file in `ROCKETMQ_HOME`. There is no option for the
-/// secret, because others could read it in the list of processes.
+/// Reads the credentials from `file`, which has the format of upstream's `conf/tools.yml`. Without
+/// a file, they come from `ROCKETMQ_ACCESS_KEY` and `ROCKETMQ_SECRET_KEY`, or else from
+/// `$ROCKETMQ_HOME/conf/tools.yml`.
+///
+/// There is no option for the secret key, because other users could read it in the process list.
 pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
     if let Some(file) = file {
         return Ok(Some(Arc::new(from_file(file)?)));
     }
+
     let variable = |name: &str| std::env::var(name).ok();
-    if let Some(found) = from_env(variable(ACCESS_KEY), variable(SECRET_KEY))? {
-        return Ok(Some(Arc::new(found)));
+    if let Some(credentials) = from_env(variable(ACCESS_KEY), variable(SECRET_KEY))? {
+        return Ok(Some(Arc::new(credentials)));
     }
+
     let home = variable("ROCKETMQ_HOME").filter(|home| !home.is_empty());
-    let of_upstream = home.map(|home| PathBuf::from(home).join("conf/tools.yml"));
-    match of_upstream.filter(|file| file.exists()) {
+    let default_file = home.map(|home| PathBuf::from(home).join("conf/tools.yml"));
+    match default_file.filter(|file| file.exists()) {
         Some(file) => Ok(Some(Arc::new(from_file(&file)?))),
         None => Ok(None),
     }
@@ -28,8 +32,8 @@ pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
 const ACCESS_KEY: &str = "ROCKETMQ_ACCESS_KEY";
 const SECRET_KEY: &str = "ROCKETMQ_SECRET_KEY";
 
-/// Half of a user is an error: without one, this program may sign as the super user of a local
-/// cluster.
+/// Builds credentials from the two environment variables. Setting only one is an error, because
+/// ignoring it could make this program sign as the super user of a local cluster.
 fn from_env(access_key: Option<String>, secret_key: Option<String>) -> Result<Option<Credentials>> {
     for (name, value) in [(ACCESS_KEY, &access_key), (SECRET_KEY, &secret_key)] {
         if value.as_ref().is_some_and(String::is_empty) {
@@ -51,16 +55,16 @@ fn from_env(access_key: Option<String>, secret_key: Option<String>) -> Result<Op
 fn from_file(path: &Path) -> Result<Credentials> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    // An error must not show the line, which may have the secret.
+    // The error must not quote the line, which may contain the secret key.
     let options = serde_saphyr::options! { with_snippet: false };
-    let found: Credentials = serde_saphyr::from_str_with_options(&text, options)
+    let credentials: Credentials = serde_saphyr::from_str_with_options(&text, options)
         .with_context(|| format!("{}: expected accessKey and secretKey", path.display()))?;
     ensure!(
-        !found.access_key.is_empty() && !found.secret_key.is_empty(),
+        !credentials.access_key.is_empty() && !credentials.secret_key.is_empty(),
         "{}: accessKey and secretKey must not be empty",
         path.display()
     );
-    Ok(found)
+    Ok(credentials)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The options that all commands have.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::Args;
@@ -13,7 +14,7 @@ use crate::state::{LocalClustersRootDir, local_name_servers};
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalArgs {
-    /// Name servers, host:port separated by ';' (default: those of the running local cluster)
+    /// Name server addresses, as host:port separated by ';' (default: the running local cluster)
     #[arg(
         short = 'n',
         long = "namesrv",
@@ -22,20 +23,20 @@ pub(crate) struct GlobalArgs {
         value_name = "ADDRESSES"
     )]
     pub(crate) namesrv: Option<String>,
-    /// The name servers were given with -n.
+    /// Whether the name servers were given with `-n`, rather than by `NAMESRV_ADDR`.
     #[arg(skip)]
     pub(crate) is_remote: bool,
-    /// Directory of the local clusters (default: $XDG_DATA_HOME/rocketcluster or
+    /// Directory that holds the local clusters (default: $XDG_DATA_HOME/rocketcluster or
     /// ~/.local/share/rocketcluster)
     #[arg(long, global = true, env = "ROCKETCTL_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// The local cluster to use, if several are running
     #[arg(long = "local", global = true, value_name = "[NAMESPACE/]NAME")]
     pub(crate) local: Option<String>,
-    /// Use TLS, like -Dtls.enable=true for upstream's tools
+    /// Connect with TLS, like -Dtls.enable=true in Apache RocketMQ's tools
     #[arg(long, global = true, env = "ROCKETCTL_TLS")]
     tls: bool,
-    /// File with the settings of TLS (tls.client.certPath and others; default:
+    /// TLS properties file with keys such as tls.client.certPath (default:
     /// /etc/rocketmq/tls.properties if it exists)
     #[arg(
         long,
@@ -44,11 +45,11 @@ pub(crate) struct GlobalArgs {
         value_name = "FILE"
     )]
     tls_config: Option<PathBuf>,
-    /// Directory with ca.crt, and perhaps tls.crt and tls.key, as in a Secret of Kubernetes: use
-    /// TLS, and check the servers
+    /// Connect with TLS and verify the servers, using ca.crt and, if present, tls.crt and tls.key
+    /// from this directory (the layout of a Kubernetes Secret)
     #[arg(long, global = true, env = "ROCKETCTL_TLS_DIR", value_name = "DIR")]
     tls_dir: Option<PathBuf>,
-    /// File with a second CA to trust, while the servers move from one to the other
+    /// File with a second CA certificate to trust during a CA rotation
     #[arg(
         long,
         global = true,
@@ -57,8 +58,8 @@ pub(crate) struct GlobalArgs {
         hide = true
     )]
     tls_extra_ca: Option<PathBuf>,
-    /// File with accessKey and secretKey, to sign requests (default: $ROCKETMQ_HOME/conf/tools.yml
-    /// if it exists)
+    /// File with the accessKey and secretKey for signing requests (default:
+    /// $ROCKETMQ_HOME/conf/tools.yml if it exists)
     #[arg(
         long,
         global = true,
@@ -69,9 +70,9 @@ pub(crate) struct GlobalArgs {
 }
 
 impl GlobalArgs {
-    /// The cluster that a command for local clusters gets: its own argument, or else --local.
-    pub(crate) fn local_cluster(&self, own: Option<String>) -> Option<String> {
-        own.or_else(|| self.local.clone())
+    /// The local cluster that a command acts on: the command's own argument, or else `--local`.
+    pub(crate) fn local_cluster(&self, argument: Option<String>) -> Option<String> {
+        argument.or_else(|| self.local.clone())
     }
 
     /// Whether `NAMESRV_ADDR` names a cluster that does not run on this computer.
@@ -80,7 +81,8 @@ impl GlobalArgs {
         self.namesrv.as_ref().is_some_and(is_remote)
     }
 
-    /// As whom this call connects to servers. Those of local clusters need no options.
+    /// The credentials with which this process connects to servers. Local clusters need no options,
+    /// because their credentials are found in the data directory.
     pub(crate) fn identity(&self) -> anyhow::Result<CliCredentialSources> {
         Ok(CliCredentialSources {
             user_supplied_config: self.client()?,
@@ -90,16 +92,28 @@ impl GlobalArgs {
         })
     }
 
-    /// What the options say: over TLS or not, and as which user.
+    /// The TLS settings and credentials that the options select.
     fn client(&self) -> anyhow::Result<ClientConfig> {
-        // Upstream's `mqadmin` gets its settings for TLS from JAVA_OPT and JAVA_OPT_EXT. The JVM's
-        // own variables in a user's shell are meant for other programs.
+        Ok(ClientConfig {
+            tls: self.tls_context()?,
+            credentials: crate::credentials::read(self.credentials.as_deref())?,
+            ..ClientConfig::default()
+        })
+    }
+
+    /// The TLS properties from the environment, followed by those that the options imply.
+    fn tls_options(&self) -> anyhow::Result<Vec<(String, String)>> {
+        // Upstream's `mqadmin` gets its TLS settings from JAVA_OPT and JAVA_OPT_EXT. The JVM's own
+        // variables in a user's shell are meant for other programs.
         let (properties, _) = JvmSystemProperties::from_environment(|name| {
-            std::env::var(name)
-                .ok()
-                .filter(|_| name.starts_with("JAVA_OPT"))
+            if name.starts_with("JAVA_OPT") {
+                std::env::var(name).ok()
+            } else {
+                None
+            }
         })?;
         let mut options = properties.tls();
+
         let mut set = |key: &str, value: &str| options.push((key.to_owned(), value.to_owned()));
         if self.tls || self.tls_dir.is_some() {
             set("tls.enable", "true");
@@ -116,23 +130,25 @@ impl GlobalArgs {
         if let Some(file) = &self.tls_extra_ca {
             set("tls.extraTrustCertPath", &file.display().to_string());
         }
+
+        Ok(options)
+    }
+
+    /// The TLS context for connections to servers, or `None` if TLS is off.
+    fn tls_context(&self) -> anyhow::Result<Option<Arc<TlsContext>>> {
+        let options = self.tls_options()?;
         let (settings, warnings) = tls::TlsSettings::read(self.tls_config.as_deref(), &options)?;
-        // A file of a server may enforce TLS there. This says nothing about this call.
-        let tls = if settings.connects_with_tls {
-            Some(TlsContext::for_client(settings)?)
-        } else {
-            None
-        };
-        if tls.is_some() {
-            for warning in warnings {
-                eprintln!("warning: {warning}");
-            }
+
+        // The file may belong to a server and enforce TLS for it, which does not affect this client.
+        if !settings.connects_with_tls {
+            return Ok(None);
         }
-        Ok(ClientConfig {
-            tls,
-            credentials: crate::credentials::read(self.credentials.as_deref())?,
-            ..ClientConfig::default()
-        })
+
+        let context = TlsContext::for_client(settings)?;
+        for warning in warnings {
+            eprintln!("warning: {warning}");
+        }
+        Ok(Some(context))
     }
 
     pub(crate) fn data_root(&self) -> anyhow::Result<LocalClustersRootDir> {
@@ -141,7 +157,7 @@ impl GlobalArgs {
 
     pub(crate) fn name_servers(&self) -> anyhow::Result<String> {
         match self.namesrv.clone().or_else(container::health::name_server) {
-            Some(known) => Ok(known),
+            Some(addresses) => Ok(addresses),
             None => local_name_servers(&self.data_root()?, self.local.as_deref())
                 .context("no name server was given with -n"),
         }

@@ -20,7 +20,7 @@ const GROUPS: [(&str, &str); 5] = [
     ),
 ];
 
-/// The help of a command shows the examples that begin with it.
+/// Example command lines. The help of each command shows those that begin with that command.
 pub(crate) const EXAMPLES: &[&str] = &[
     "up -f examples/single-master.yaml",
     "up -d -f cluster.yaml -f topics.yaml --console",
@@ -67,7 +67,7 @@ pub(crate) const EXAMPLES: &[&str] = &[
     "completion fish > ~/.config/fish/completions/rocketctl.fish",
 ];
 
-/// The examples of the program itself.
+/// The examples in the top-level help.
 pub(crate) const FIRST_STEPS: &[&str] = &[
     "up -d -f examples/single-master.yaml",
     "send -t orders -m hello",
@@ -80,6 +80,7 @@ pub(crate) fn decorate(root: Command) -> Command {
     let styles = root.get_styles();
     let header = *styles.get_header();
     let literal = *styles.get_literal();
+
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");
@@ -92,11 +93,13 @@ pub(crate) fn decorate(root: Command) -> Command {
             template += &format!("  {literal}{name:<16}{literal:#}{about}\n");
         }
     }
+
     template += &format!("\n{header}Global options:{header:#}\n{{options}}{{after-help}}");
     with_examples(root.help_template(template), "")
 }
 
-/// `path` has the words that select `command`, each followed by a space.
+/// Adds the matching examples to the help of `command` and of its subcommands. `path` consists of
+/// the words that select `command`, each followed by a space.
 fn with_examples(mut command: Command, path: &str) -> Command {
     let examples = if path.is_empty() {
         FIRST_STEPS
@@ -108,10 +111,12 @@ fn with_examples(mut command: Command, path: &str) -> Command {
         .filter(|line| format!("{line} ").starts_with(path))
         .map(|line| format!("\n  rocketctl {line}"))
         .collect();
+
     if !lines.is_empty() {
         let header = *command.get_styles().get_header();
         command = command.after_help(format!("{header}Examples:{header:#}{lines}"));
     }
+
     command.mut_subcommands(|child| {
         let path = format!("{path}{} ", child.get_name());
         with_examples(child, &path)

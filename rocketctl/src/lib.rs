@@ -1,12 +1,17 @@
-//! `rocketctl`, one program that contains everything: the laptop runner (`up`, `down`, `status`,
+//! `rocketctl`, a single executable that contains the local cluster runner (`up`, `down`, `status`,
 //! `logs`), mqadmin's commands, a small producer and consumer, a load generator, and the servers.
-//! Its name or first argument selects a server.
+//! The executable's name or its first argument selects a server.
 //!
-//! `local` runs a RocketCluster on this computer, `admin` sends administrative requests, `mqadmin`
-//! has the commands of upstream's tool, `message` sends and consumes, `bench` measures, `console`
-//! serves web pages, `kubernetes` is the kubectl plugin, and `convert` reads the objects of other
-//! operators. `backup` saves and restores the store of a broker, and `store` converts that of a
-//! Java DLedger group. `standalone` runs all servers in one process, for tests of applications.
+//! The main modules are:
+//!
+//! - `local` runs a RocketCluster on this computer.
+//! - `standalone` runs all servers in one process, for application tests.
+//! - `admin` sends administrative requests, and `mqadmin` has the commands of upstream's tool.
+//! - `message` sends and consumes messages, and `bench` measures performance.
+//! - `console` serves the web console.
+//! - `kubernetes` is the kubectl plugin, and `convert` reads the objects of other operators.
+//! - `backup` saves and restores a broker's store, and `store` converts the store of a Java DLedger
+//!   group.
 
 #[macro_use]
 mod output;

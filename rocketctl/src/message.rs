@@ -39,12 +39,12 @@ use crate::time_args::{duration, now_ms};
 const SUSPEND: Duration = Duration::from_secs(15);
 const PULL_TIMEOUT: Duration = Duration::from_secs(30);
 const PULL_BATCH: i32 = 32;
-/// Pause after a failed pull or an unknown topic.
+/// The pause after a failed pull.
 const RETRY: Duration = Duration::from_millis(500);
 const REBALANCE: Duration = Duration::from_secs(5);
-/// Limit of messages that wait to be printed.
+/// The maximum number of messages that wait to be printed.
 const BUFFER: usize = 256;
-/// Longer decompressed bodies are not shown.
+/// The maximum size of a decompressed body that is shown.
 const MAX_INFLATED: u64 = 16 * 1024 * 1024;
 
 #[derive(Args, Debug)]
@@ -52,10 +52,10 @@ pub(crate) struct SendArgs {
     /// Topic name
     #[arg(short = 't', long)]
     topic: String,
-    /// Text to send (default: every line of standard input is a message)
+    /// Message body (default: each line of standard input is sent as a message)
     #[arg(long, visible_alias = "message", short = 'm', conflicts_with = "file")]
     body: Option<String>,
-    /// Send the content of a file
+    /// Send the contents of this file as the message body
     #[arg(short = 'f', long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Tag of the message, by which consumers can filter
@@ -64,20 +64,20 @@ pub(crate) struct SendArgs {
     /// Keys of the message, separated by spaces
     #[arg(short = 'k', long)]
     key: Option<String>,
-    /// Deliver the message later: a duration such as 90s or 2h (not with Apache RocketMQ 4), or a
+    /// Delay delivery by a duration such as 90s or 2h (not supported by Apache RocketMQ 4), or by a
     /// delay level from 1 (1 s) to 18 (2 h)
     #[arg(long, value_name = "DURATION|LEVEL", value_parser = delay_property)]
     delay: Option<(&'static str, String)>,
-    /// Keep the order of all messages with this key: they go to the same queue
+    /// Message group for ordered delivery: all messages with this key go to the same queue
     #[arg(long, value_name = "KEY", conflicts_with = "delay")]
     message_group: Option<String>,
-    /// Send to this lite topic of the topic, which must have the type LITE
+    /// Send to this lite topic within --topic, which must be of type LITE
     #[arg(long, value_name = "NAME", conflicts_with_all = ["delay", "message_group"])]
     lite_topic: Option<String>,
-    /// Additional properties
+    /// Additional message property; may be repeated
     #[arg(short = 'p', long = "property", value_name = "NAME=VALUE")]
     properties: Vec<String>,
-    /// Number of times that the message is sent
+    /// Number of times to send each message
     #[arg(short = 'c', long, default_value_t = 1)]
     count: u64,
     /// Producer group
@@ -96,22 +96,22 @@ pub(crate) struct ConsumeArgs {
     /// Topic name
     #[arg(short = 't', long)]
     topic: String,
-    /// Consume as a member of this group: the members share the queues, and the group's offsets are
-    /// stored
+    /// Consume as a member of this consumer group, sharing the queues with its other members and
+    /// committing its offsets
     #[arg(short = 'g', long)]
     group: Option<String>,
-    /// Only messages with these tags, as `a || b`
+    /// Show only messages with these tags, written as `a || b`
     #[arg(long, default_value = "*")]
     tags: String,
-    /// Begin with the oldest stored message (default: only new messages; a group continues at its
-    /// stored offsets)
+    /// Start at the oldest stored message instead of showing only new ones. A consumer group with
+    /// stored offsets always continues from them
     #[arg(long)]
     from_first: bool,
     /// Stop after this many messages
     #[arg(short = 'c', long)]
     count: Option<u64>,
-    /// Wait for more messages at the end of the queues (the default, unless only --from-first is
-    /// given)
+    /// Keep waiting for new messages at the end of the queues. This is the default, except when
+    /// --from-first is given without --count
     #[arg(short = 'F', long)]
     follow: bool,
     /// Output format
@@ -121,7 +121,7 @@ pub(crate) struct ConsumeArgs {
     confirm: ConfirmArgs,
 }
 
-/// The queues of a topic are asked for again after this time, as other clients do.
+/// How often the topic's route is refreshed, as in other clients.
 const ROUTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The message property for a value of `--delay`.
@@ -143,11 +143,12 @@ pub(crate) async fn writable_queues(
 ) -> Result<Vec<(MessageQueue, String)>> {
     let route = match admin.topic_route(topic).await? {
         Some(route) => route,
-        // The first send creates the topic if brokers allow it.
+        // The first message creates the topic, if the brokers allow that.
         None => admin.topic_route(AUTO_CREATE_TOPIC_KEY_TOPIC).await?.with_context(|| {
-            format!("no broker has the topic {topic}, and brokers do not create topics automatically: `rocketctl topic create {topic}`")
+            format!("no broker has the topic {topic}, and brokers do not create topics automatically; create it with `rocketctl topic create {topic}`")
         })?,
     };
+
     let mut queues = publish_queues(&route, topic);
     queues.sort();
     if queues.is_empty() {
@@ -156,21 +157,24 @@ pub(crate) async fn writable_queues(
     Ok(queues)
 }
 
-/// The queue that brokers choose for gRPC clients, if the topic places its message groups.
-/// Otherwise that of upstream's `SelectMessageQueueByHash`. `queues` is not empty.
+/// Selects the queue for a message group. If the topic has a placement for its message groups, this
+/// is the queue that brokers choose for gRPC clients. Otherwise it is the queue that upstream's
+/// `SelectMessageQueueByHash` chooses. `queues` must not be empty.
 async fn message_group_queue(
     admin: &AdminClient,
     queues: &[(MessageQueue, String)],
     key: &str,
 ) -> Result<MessageQueue> {
     match admin.order_queues(queues, is_placed).await {
-        Ok(Some(all)) => {
-            let (broker, id) = all.owner(key).context("no queue can be written")?;
+        Ok(Some(order_queues)) => {
+            let (broker, id) = order_queues
+                .owner(key)
+                .context("the topic has no writable queue")?;
             return Ok(MessageQueue::new(&queues[0].0.topic, broker, id));
         }
         Ok(None) => {}
         Err(error) => match error.code() {
-            // RocketMQ 4.
+            // RocketMQ 4 does not support this request.
             Some(response_code::REQUEST_CODE_NOT_SUPPORTED) => {}
             // The user may send to the topic, but not read its settings.
             Some(response_code::NO_PERMISSION) => {
@@ -181,6 +185,7 @@ async fn message_group_queue(
             _ => return Err(error.into()),
         },
     }
+
     let index = java_string_hash(key).unsigned_abs() as usize % queues.len();
     Ok(queues[index].0.clone())
 }
@@ -188,6 +193,7 @@ async fn message_group_queue(
 pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     let admin = admin(name_servers);
     let queues = writable_queues(&admin, &args.topic).await?;
+
     let mut extra_properties = BTreeMap::new();
     for pair in &args.properties {
         let Some((name, value)) = pair.split_once('=').filter(|(n, _)| !n.is_empty()) else {
@@ -203,12 +209,13 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     if let Some(name) = &args.lite_topic {
         let queue = admin.lite_topic_queue(&queues, name).await?;
         let (queue, _) = queue.with_context(|| {
-            format!("the broker of the lite topic {name} takes no messages now")
+            format!("the broker of the lite topic {name} is not accepting messages")
         })?;
         pinned_queue = Some(queue.clone());
         extra_properties.insert(LITE_TOPIC_PROPERTY.to_owned(), name.clone());
     }
-    let mut sender = CliProducer {
+
+    let mut producer = CliProducer {
         pinned_queue,
         first_queue_index: usize::try_from(now_ms()).unwrap_or(0),
         admin,
@@ -219,17 +226,19 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         not_send_ok_count_by_status: BTreeMap::new(),
         route_fetched_at: Instant::now(),
     };
-    let done = sender.send_all().await;
-    let failed: u64 = sender.not_send_ok_count_by_status.values().sum();
+
+    let result = producer.send_all().await;
+    let unacknowledged: u64 = producer.not_send_ok_count_by_status.values().sum();
     if args.quiet {
-        say!("{}", sender.sent_count - failed);
+        say!("{}", producer.sent_count - unacknowledged);
     }
-    done?;
+    result?;
+
     ensure!(
-        failed == 0,
-        "{failed} of {} can be lost, stored but not acknowledged: {}",
-        protocol::wording::plural(sender.sent_count, "message"),
-        Vec::from_iter(sender.not_send_ok_count_by_status.into_keys()).join(", ")
+        unacknowledged == 0,
+        "{unacknowledged} of {} can be lost, because the broker stored but did not acknowledge them: {}",
+        protocol::wording::plural(producer.sent_count, "message"),
+        Vec::from_iter(producer.not_send_ok_count_by_status.into_keys()).join(", ")
     );
     Ok(())
 }
@@ -238,15 +247,15 @@ struct CliProducer<'a> {
     admin: AdminClient,
     args: &'a SendArgs,
     queues_with_master_address: Vec<(MessageQueue, String)>,
-    /// The queue of `--message-group` or `--lite-topic`. It stays when the route changes, to keep
-    /// the order.
+    /// The queue selected by `--message-group` or `--lite-topic`. It is kept when the route
+    /// changes, to preserve the order of the messages.
     pinned_queue: Option<MessageQueue>,
     /// Index of the first message's queue, modulo the number of queues.
     first_queue_index: usize,
     extra_properties: BTreeMap<String, String>,
     sent_count: u64,
-    /// How many of these have each status other than `SEND_OK`. They are stored, so to send them
-    /// again would duplicate them.
+    /// The number of sent messages for each status other than `SEND_OK`. These messages are stored,
+    /// so resending them would create duplicates.
     not_send_ok_count_by_status: BTreeMap<&'static str, u64>,
     route_fetched_at: Instant,
 }
@@ -283,40 +292,54 @@ impl CliProducer<'_> {
         Ok(())
     }
 
-    async fn send_one(&mut self, body: &[u8]) -> Result<()> {
+    /// Encodes the properties of one message.
+    fn message_properties(&self, message_id: &str) -> Vec<u8> {
         let args = self.args;
-        let unique = unique_id(self.sent_count);
         let mut properties = Vec::new();
         if let Some((name, value)) = &args.delay {
             push_property(&mut properties, name, value.as_bytes());
         }
-        let known = [
-            (property::TAGS, args.tag.as_deref()),
-            (property::KEYS, args.key.as_deref()),
-            (property::SHARDING_KEY, args.message_group.as_deref()),
-        ];
-        for (name, value) in known.into_iter().filter_map(|(n, v)| Some((n, v?))) {
-            push_property(&mut properties, name, value.as_bytes());
+
+        for (name, value) in [
+            (property::TAGS, &args.tag),
+            (property::KEYS, &args.key),
+            (property::SHARDING_KEY, &args.message_group),
+        ] {
+            if let Some(value) = value {
+                push_property(&mut properties, name, value.as_bytes());
+            }
         }
         for (name, value) in &self.extra_properties {
             push_property(&mut properties, name, value.as_bytes());
         }
-        push_property(&mut properties, "UNIQ_KEY", unique.as_bytes());
+
+        push_property(&mut properties, "UNIQ_KEY", message_id.as_bytes());
         push_property(&mut properties, property::WAIT, b"true");
-        // The queues are used in turn, beginning with a different one for each call. If a broker
-        // refuses, the next broker gets the message.
+        properties
+    }
+
+    /// Sends one message and prints the result.
+    async fn send_one(&mut self, body: &[u8]) -> Result<()> {
+        let args = self.args;
+        let unique = unique_id(self.sent_count);
+        let properties = self.message_properties(&unique);
+
+        // Use the queues round-robin, starting at a different one in each run of the command.
         let start = self
             .first_queue_index
             .wrapping_add(usize::try_from(self.sent_count).unwrap_or(0));
-        // Brokers come and go, and masters change.
-        let is_new = self.route_fetched_at.elapsed() >= ROUTE_REFRESH_INTERVAL
+
+        // Brokers come and go, and masters change. Refresh the route periodically, and retry once with
+        // a fresh route if the message could not be sent with an older one.
+        let is_route_fresh = self.route_fetched_at.elapsed() >= ROUTE_REFRESH_INTERVAL
             && self.refresh_route().await.is_ok();
         let (queue, sent) = match self.send_with_failover(start, &properties, body).await {
-            Err(_) if !is_new && self.refresh_route().await.is_ok() => {
+            Err(_) if !is_route_fresh && self.refresh_route().await.is_ok() => {
                 self.send_with_failover(start, &properties, body).await?
             }
-            offered => offered?,
+            outcome => outcome?,
         };
+
         self.sent_count += 1;
         if !sent.is_acknowledged() {
             *self
@@ -324,15 +347,17 @@ impl CliProducer<'_> {
                 .entry(sent.status)
                 .or_default() += 1;
         }
+
         if args.quiet {
             return Ok(());
         }
+
         let SendResult { status, header } = sent;
         let value = json!({
             "status": status, "msgId": unique, "offsetMsgId": header.msg_id,
             "brokerName": queue.broker_name, "queueId": header.queue_id, "queueOffset": header.queue_offset,
         });
-        let line = || {
+        let print_line = || {
             say!(
                 "{status}  {unique}  {}  queue {} offset {}",
                 queue.broker_name,
@@ -340,10 +365,11 @@ impl CliProducer<'_> {
                 header.queue_offset
             )
         };
-        args.output.show(&value, line)
+        args.output.show(&value, print_line)
     }
 
-    /// Sends a message to the first master that takes it.
+    /// Tries the queues from index `start` until a master accepts the message. A pinned queue is
+    /// the only one that is tried.
     async fn send_with_failover(
         &self,
         start: usize,
@@ -352,30 +378,33 @@ impl CliProducer<'_> {
     ) -> Result<(MessageQueue, SendResult)> {
         let admin = &self.admin;
         let group = &self.args.group;
-        let mut failure = anyhow::anyhow!("nothing was sent");
-        let (start, most) = match &self.pinned_queue {
+        let mut last_error = anyhow::anyhow!("nothing was sent");
+
+        let (start, max_attempts) = match &self.pinned_queue {
             Some(pinned) => {
                 let index = self
                     .queues_with_master_address
                     .iter()
                     .position(|(queue, _)| queue == pinned);
-                let gone = || {
+                let unwritable = || {
                     format!(
                         "the message group's queue on {} is not writable",
                         pinned.broker_name
                     )
                 };
-                (index.with_context(gone)?, 1)
+                (index.with_context(unwritable)?, 1)
             }
             None => (start, usize::MAX),
         };
-        for (queue, address) in attempts(&self.queues_with_master_address, start).take(most) {
+
+        for (queue, address) in attempts(&self.queues_with_master_address, start).take(max_attempts)
+        {
             match send_to(admin, group, queue, address, properties, body).await {
                 Ok(sent) => return Ok((queue.clone(), sent)),
-                Err(error) => failure = error.into(),
+                Err(error) => last_error = error.into(),
             }
         }
-        Err(failure)
+        Err(last_error)
     }
 
     async fn refresh_route(&mut self) -> Result<()> {
@@ -385,37 +414,39 @@ impl CliProducer<'_> {
     }
 }
 
-/// The queues for a message, in the order in which they are tried: one of each master, and others
-/// only if there are few masters.
+/// The queues to try for a message, beginning at index `start`: one queue of each master first,
+/// then further queues if there are fewer masters than attempts.
 fn attempts(
     queues: &[(MessageQueue, String)],
     start: usize,
 ) -> impl Iterator<Item = &(MessageQueue, String)> {
     const MAX_ATTEMPTS: usize = 3;
     let in_turn = (0..queues.len()).map(|n| &queues[(start + n) % queues.len()]);
-    let mut tried = BTreeSet::new();
-    let (first, others): (Vec<_>, Vec<_>) = in_turn.partition(|(_, address)| tried.insert(address));
+    let mut seen_masters = BTreeSet::new();
+    let (first, others): (Vec<_>, Vec<_>) =
+        in_turn.partition(|(_, address)| seen_masters.insert(address));
     first.into_iter().chain(others).take(MAX_ATTEMPTS)
 }
 
-/// The queues of one member by upstream's `AllocateMessageQueueAveragely`. All members compute the
-/// same distribution.
+/// The queues that upstream's `AllocateMessageQueueAveragely` assigns to the member `client_id`.
+/// All members compute the same distribution.
 pub(crate) fn allocate<'a>(
     queues: &'a [MessageQueue],
     members: &BTreeSet<String>,
-    me: &str,
+    client_id: &str,
 ) -> &'a [MessageQueue] {
-    let Some(index) = members.iter().position(|m| m == me) else {
+    let Some(index) = members.iter().position(|m| m == client_id) else {
         return &[];
     };
-    let each = queues.len() / members.len();
-    let rest = queues.len() % members.len();
-    let start = index * each + index.min(rest);
-    &queues[start..start + each + usize::from(index < rest)]
+    let share = queues.len() / members.len();
+    let remainder = queues.len() % members.len();
+    let start = index * share + index.min(remainder);
+    &queues[start..start + share + usize::from(index < remainder)]
 }
 
-/// The body as text, decompressed if necessary, and cut after some characters.
-pub(crate) fn shown_body(message: &MessageExt, letters: usize) -> String {
+/// Formats a message body for display: decompressed if necessary, and truncated to `max_chars`
+/// characters.
+pub(crate) fn shown_body(message: &MessageExt, max_chars: usize) -> String {
     let bytes = match message.content(MAX_INFLATED) {
         Ok(bytes) => bytes,
         Err(DecompressError::Damaged) => {
@@ -426,8 +457,8 @@ pub(crate) fn shown_body(message: &MessageExt, letters: usize) -> String {
         }
     };
     match std::str::from_utf8(&bytes) {
-        Ok(text) if text.chars().count() > letters => {
-            text.chars().take(letters).chain(['…']).collect()
+        Ok(text) if text.chars().count() > max_chars => {
+            text.chars().take(max_chars).chain(['…']).collect()
         }
         Ok(text) => text.to_owned(),
         Err(_) => format!("<{} bytes>", bytes.len()),
@@ -446,7 +477,7 @@ struct CliConsumer {
     starts_from_first_offset: bool,
 }
 
-/// A message of a queue's task.
+/// An event that a queue's reader task sends to the printing loop.
 enum CliConsumerEvent {
     Message(MessageQueue, Box<MessageExt>),
     /// All existing messages of the queue were read.
@@ -462,17 +493,23 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         .map(|t| t.trim().to_owned())
         .filter(|t| !t.is_empty() && t != "*")
         .collect();
-    if let Some(group) = args.group.as_ref().filter(|_| !tags.is_empty()) {
+
+    if let Some(group) = &args.group
+        && !tags.is_empty()
+    {
         let effect = format!("The group {group} will skip messages with other tags");
         args.confirm
             .confirm(MessageLossToConfirm::Hidden, &effect)?;
     }
+
     let stopped = crate::signals::stop_signal()?;
-    // What a group has not read in its other queues must not be skipped.
+    // A group that has offsets in some queues has consumed this topic before. It must read its
+    // other queues from the beginning, or it would skip their messages.
     let from_first = match &args.group {
         Some(group) if !args.from_first => has_offsets(&admin, group, &args.topic).await?,
         _ => args.from_first,
     };
+
     let consumer = Arc::new(CliConsumer {
         admin,
         topic: args.topic.clone(),
@@ -487,18 +524,20 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         tags,
         starts_from_first_offset: from_first,
     });
-    // A topic that does not exist yet may be created later. If the command does not wait for
-    // messages, it is a mistake.
-    let ends = args.from_first && !args.follow && args.count.is_none();
-    if ends || args.count.is_some() {
+
+    // A missing topic is an error only if the command is expected to end. Otherwise the consumer
+    // waits for the topic to be created.
+    let stops_at_end = args.from_first && !args.follow && args.count.is_none();
+    if stops_at_end || args.count.is_some() {
         let route = consumer.admin.require_route(&args.topic).await?;
         ensure!(
             !read_queues(&route, &args.topic).is_empty(),
-            "no queue of {} may be read",
+            "the topic {} has no readable queue",
             args.topic
         );
     }
-    let printing = print(&consumer, args, ends);
+
+    let printing = print(&consumer, args, stops_at_end);
     let result = tokio::select! {
         result = printing => result,
         _ = stopped => Ok(()),
@@ -525,77 +564,122 @@ async fn has_offsets(admin: &AdminClient, group: &str, topic: &str) -> Result<bo
     Ok(false)
 }
 
-async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> Result<()> {
-    let (events, mut received) = mpsc::channel(BUFFER);
-    let mut readers: BTreeMap<MessageQueue, (String, JoinHandle<()>)> = BTreeMap::new();
-    let mut ended: BTreeSet<MessageQueue> = BTreeSet::new();
-    // Queues that have failed or left the route, and were not read to their end afterwards.
-    let mut failed: BTreeSet<MessageQueue> = BTreeSet::new();
-    let mut rebalance = tokio::time::interval(REBALANCE);
-    let mut seen = 0;
-    let mut has_explained_wait = false;
-    loop {
-        tokio::select! {
-            _ = rebalance.tick() => {
-                let mine = match consumer.assigned().await {
-                    Ok(mine) => mine,
-                    Err(e) if is_forbidden(&e) => return Err(forbidden(&args.topic, e)),
-                    Err(e) if readers.is_empty() && seen == 0 && ends => return Err(e),
-                    Err(e) => {
-                        if readers.is_empty() && !has_explained_wait {
-                            has_explained_wait = true;
-                            explain_wait(&consumer.admin, &e).await;
-                        }
-                        tracing::debug!("{e:#}");
-                        continue;
-                    }
-                };
-                readers.retain(|queue, (address, reader)| {
-                    let keep = mine.get(queue) == Some(address);
-                    if !keep {
-                        reader.abort();
-                        // In a group, another member reads on.
-                        if !consumer.has_explicit_group && !ended.contains(queue) {
-                            failed.insert(queue.clone());
-                        }
-                    }
-                    keep
-                });
-                for (queue, address) in mine {
-                    readers.entry(queue).or_insert_with_key(|queue| {
-                        let reader = read(consumer.clone(), queue.clone(), address.clone(), events.clone());
-                        (address, tokio::spawn(reader))
-                    });
+/// The reader tasks of the assigned queues, and how far each queue has been read.
+#[derive(Default)]
+struct QueueReaders {
+    /// The broker address and the reader task of each queue.
+    tasks: BTreeMap<MessageQueue, (String, JoinHandle<()>)>,
+    /// The queues that have been read to their end at least once.
+    ended: BTreeSet<MessageQueue>,
+    /// The queues that failed or left the route, and were not read to their end afterwards.
+    failed: BTreeSet<MessageQueue>,
+}
+
+impl QueueReaders {
+    /// Stops the readers of queues that are no longer assigned or have moved to another address, and
+    /// starts the missing readers.
+    fn reassign(
+        &mut self,
+        consumer: &Arc<CliConsumer>,
+        assigned: BTreeMap<MessageQueue, String>,
+        events: &mpsc::Sender<CliConsumerEvent>,
+    ) {
+        self.tasks.retain(|queue, (address, task)| {
+            let is_still_assigned = assigned.get(queue) == Some(address);
+            if !is_still_assigned {
+                task.abort();
+                // In a consumer group this is no failure, because another member takes over.
+                if !consumer.has_explicit_group && !self.ended.contains(queue) {
+                    self.failed.insert(queue.clone());
                 }
             }
-            event = received.recv() => match event {
+            is_still_assigned
+        });
+
+        for (queue, address) in assigned {
+            self.tasks.entry(queue).or_insert_with_key(|queue| {
+                let reader = read(
+                    consumer.clone(),
+                    queue.clone(),
+                    address.clone(),
+                    events.clone(),
+                );
+                (address, tokio::spawn(reader))
+            });
+        }
+    }
+
+    fn mark_ended(&mut self, queue: MessageQueue) {
+        self.failed.remove(&queue);
+        self.ended.insert(queue);
+    }
+
+    fn mark_failed(&mut self, queue: MessageQueue) {
+        if !self.ended.contains(&queue) {
+            self.failed.insert(queue);
+        }
+    }
+
+    fn have_all_ended(&self) -> bool {
+        self.tasks.keys().all(|queue| self.ended.contains(queue))
+    }
+}
+
+/// Prints the messages of the assigned queues, and rebalances periodically. Returns after `--count`
+/// messages or, if `stops_at_end` is set, once all queues have been read to their end.
+async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, stops_at_end: bool) -> Result<()> {
+    let (event_sender, mut event_receiver) = mpsc::channel(BUFFER);
+    let mut readers = QueueReaders::default();
+    let mut rebalance = tokio::time::interval(REBALANCE);
+    let mut printed_count = 0;
+    let mut has_explained_wait = false;
+
+    loop {
+        tokio::select! {
+            _ = rebalance.tick() => match consumer.assigned().await {
+                Ok(assigned) => readers.reassign(consumer, assigned, &event_sender),
+                Err(e) if is_forbidden(&e) => return Err(forbidden(&args.topic, e)),
+                Err(e) => {
+                    let has_no_readers = readers.tasks.is_empty();
+                    if has_no_readers && printed_count == 0 && stops_at_end {
+                        return Err(e);
+                    }
+                    if has_no_readers && !has_explained_wait {
+                        has_explained_wait = true;
+                        explain_wait(&consumer.admin, &e).await;
+                    }
+                    tracing::debug!("{e:#}");
+                    continue;
+                }
+            },
+
+            event = event_receiver.recv() => match event {
                 Some(CliConsumerEvent::Message(queue, message)) => {
                     show(&queue.broker_name, &message, args.output)?;
-                    seen += 1;
+                    printed_count += 1;
                     if consumer.has_explicit_group
-                        && let Some((address, _)) = readers.get(&queue) {
-                            consumer.admin.update_consumer_offset(address, &consumer.group, &queue.topic, queue.queue_id, message.queue_offset + 1).await?;
-                        }
-                    if args.count.is_some_and(|count| seen >= count) {
+                        && let Some((address, _)) = readers.tasks.get(&queue)
+                    {
+                        consumer.commit_offset(address, &queue, message.queue_offset + 1).await?;
+                    }
+                    if args.count.is_some_and(|count| printed_count >= count) {
                         return Ok(());
                     }
                 }
-                Some(CliConsumerEvent::End(queue)) => {
-                    failed.remove(&queue);
-                    ended.insert(queue);
-                }
-                Some(CliConsumerEvent::Failed(_, reason)) if is_forbidden(&reason) => return Err(forbidden(&args.topic, reason)),
+                Some(CliConsumerEvent::End(queue)) => readers.mark_ended(queue),
                 Some(CliConsumerEvent::Failed(queue, reason)) => {
-                    eprintln!("{} queue {}: {reason:#}", queue.broker_name, queue.queue_id);
-                    if !ended.contains(&queue) {
-                        failed.insert(queue);
+                    if is_forbidden(&reason) {
+                        return Err(forbidden(&args.topic, reason));
                     }
+                    eprintln!("{} queue {}: {reason:#}", queue.broker_name, queue.queue_id);
+                    readers.mark_failed(queue);
                 }
                 None => return Ok(()),
             },
         }
-        if ends && readers.keys().all(|q| ended.contains(q)) {
-            if let Some(queue) = failed.first() {
+
+        if stops_at_end && readers.have_all_ended() {
+            if let Some(queue) = readers.failed.first() {
                 bail!("the messages of {} could not be read", queue.broker_name);
             }
             return Ok(());
@@ -605,15 +689,15 @@ async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> R
 
 async fn explain_wait(admin: &AdminClient, error: &anyhow::Error) {
     match admin.cluster_info().await {
-        // Every topic seems to be missing then.
-        Ok(known) if known.broker_addr_table.is_empty() => {
+        // Without any broker, every topic appears to be missing, so name the real cause.
+        Ok(cluster_info) if cluster_info.broker_addr_table.is_empty() => {
             eprintln!("waiting: no broker is registered");
         }
         _ => eprintln!("waiting: {error:#}"),
     }
 }
 
-/// Whether a broker refuses the user. To ask again would not help.
+/// Whether a broker has denied the user permission. Retrying would not help.
 fn is_forbidden(error: &anyhow::Error) -> bool {
     let refusal = error.downcast_ref::<AdminError>();
     refusal.and_then(AdminError::code) == Some(response_code::NO_PERMISSION)
@@ -630,6 +714,7 @@ fn show(broker: &str, message: &MessageExt, format: OutputFormat) -> Result<()> 
         "bornTimestamp": message.born_timestamp, "storeTimestamp": message.store_timestamp,
         "properties": message.properties, "body": shown_body(message, usize::MAX),
     });
+
     match format {
         // One line for each message, so that programs can read the output.
         OutputFormat::Json => say!("{}", sanitize(&value.to_string())),
@@ -657,19 +742,23 @@ fn show(broker: &str, message: &MessageExt, format: OutputFormat) -> Result<()> 
 }
 
 impl CliConsumer {
-    /// The queues to read and their brokers: all queues, or those of this member.
+    /// The queues to read, with the addresses of their brokers: all queues of the topic or, in a
+    /// consumer group, this member's share.
     async fn assigned(&self) -> Result<BTreeMap<MessageQueue, String>> {
         let route = self.admin.require_route(&self.topic).await?;
         let mut queues = read_queues(&route, &self.topic);
         if !self.has_explicit_group {
             return Ok(queues);
         }
+
+        // Join the group on every broker, and collect the members that each broker knows.
         let brokers: BTreeSet<String> = queues.values().cloned().collect();
         let mut members = BTreeSet::new();
         for broker in &brokers {
             let heartbeat =
                 RemotingCommand::request(request_code::HEART_BEAT).json_body(&self.heartbeat());
             self.admin.call(broker, heartbeat).await?;
+
             let header = GetConsumerListByGroupRequestHeader {
                 consumer_group: self.group.clone(),
             };
@@ -679,10 +768,11 @@ impl CliConsumer {
                 self.admin.call(broker, request).await?.json()?;
             members.extend(list.consumer_id_list);
         }
+
         members.insert(self.client_id.clone());
-        let all: Vec<MessageQueue> = queues.keys().cloned().collect();
-        let mine = allocate(&all, &members, &self.client_id);
-        queues.retain(|queue, _| mine.contains(queue));
+        let all_queues: Vec<MessageQueue> = queues.keys().cloned().collect();
+        let assigned_queues = allocate(&all_queues, &members, &self.client_id);
+        queues.retain(|queue, _| assigned_queues.contains(queue));
         Ok(queues)
     }
 
@@ -696,6 +786,7 @@ impl CliConsumer {
             sub_version: now_ms(),
             ..SubscriptionData::default()
         };
+
         let data = ConsumerData {
             group_name: self.group.clone(),
             consume_type: ConsumeType::ConsumePassively,
@@ -708,6 +799,7 @@ impl CliConsumer {
             subscription_data_set: vec![subscription],
             unit_mode: false,
         };
+
         HeartbeatData {
             client_id: self.client_id.clone(),
             consumer_data_set: vec![data],
@@ -715,19 +807,19 @@ impl CliConsumer {
         }
     }
 
+    /// Unregisters this member from its consumer group, on a best-effort basis.
     async fn leave(&self) {
         let Ok(Some(route)) = self.admin.topic_route(&self.topic).await else {
             return;
         };
+
         let header = UnregisterClientRequestHeader {
             client_id: self.client_id.clone(),
             consumer_group: Some(self.group.clone()),
             producer_group: None,
         };
-        for address in read_queues(&route, &self.topic)
-            .into_values()
-            .collect::<BTreeSet<_>>()
-        {
+        let brokers: BTreeSet<_> = read_queues(&route, &self.topic).into_values().collect();
+        for address in brokers {
             let request =
                 RemotingCommand::request(request_code::UNREGISTER_CLIENT).with_header(&header);
             if let Err(e) = self.admin.call(&address, request).await {
@@ -737,6 +829,16 @@ impl CliConsumer {
         }
     }
 
+    /// Stores the group's offset in a queue.
+    async fn commit_offset(&self, address: &str, queue: &MessageQueue, offset: i64) -> Result<()> {
+        self.admin
+            .update_consumer_offset(address, &self.group, &queue.topic, queue.queue_id, offset)
+            .await?;
+        Ok(())
+    }
+
+    /// The offset at which reading begins: the group's stored offset if there is one, and otherwise the
+    /// beginning or end of the queue.
     async fn first_offset(&self, address: &str, queue: &MessageQueue) -> Result<i64> {
         if self.has_explicit_group
             && let Some(stored) = self
@@ -746,6 +848,7 @@ impl CliConsumer {
         {
             return Ok(stored);
         }
+
         let first = if self.starts_from_first_offset {
             self.admin
                 .min_offset(address, &queue.topic, queue.queue_id)
@@ -755,22 +858,21 @@ impl CliConsumer {
                 .max_offset(address, &queue.topic, queue.queue_id)
                 .await?
         };
+
         if self.has_explicit_group {
-            // Stores the first offset, so that the group begins here even if this member reads no
-            // message.
-            self.admin
-                .update_consumer_offset(address, &self.group, &queue.topic, queue.queue_id, first)
-                .await?;
+            // Commit the offset now, so that the group resumes here even if this member reads nothing.
+            self.commit_offset(address, queue, first).await?;
         }
         Ok(first)
     }
 
+    /// Long-polls a queue from `offset`. Returns the messages and the offset for the next pull.
     async fn pull(
         &self,
         address: &str,
         queue: &MessageQueue,
         offset: i64,
-    ) -> Result<(Vec<MessageExt>, i64, bool)> {
+    ) -> Result<(Vec<MessageExt>, i64)> {
         let header = PullMessageRequestHeader {
             consumer_group: self.group.clone(),
             topic: queue.topic.clone(),
@@ -786,28 +888,26 @@ impl CliConsumer {
         let request = RemotingCommand::request(request_code::PULL_MESSAGE)
             .for_physical_queue()
             .with_header(&header);
+
         let response = self
             .admin
             .client()
             .invoke(address, request, PULL_TIMEOUT)
             .await?;
+
         match response.code {
             response_code::SUCCESS => {
                 let next: PullMessageResponseHeader = response.header()?;
                 let messages = records(&response.body)
                     .map(|r| Ok(MessageExt::from(&r?)))
                     .collect::<Result<Vec<_>>>()?;
-                Ok((messages, next.next_begin_offset, false))
+                Ok((messages, next.next_begin_offset))
             }
             response_code::PULL_NOT_FOUND
             | response_code::PULL_RETRY_IMMEDIATELY
             | response_code::PULL_OFFSET_MOVED => {
                 let next: PullMessageResponseHeader = response.header()?;
-                Ok((
-                    Vec::new(),
-                    next.next_begin_offset,
-                    next.next_begin_offset >= next.max_offset,
-                ))
+                Ok((Vec::new(), next.next_begin_offset))
             }
             code => Err(AdminError::Refused {
                 address: address.to_owned(),
@@ -819,7 +919,8 @@ impl CliConsumer {
     }
 }
 
-/// Reads one queue until the task is cancelled.
+/// Reads one queue until the task is cancelled or `events` is closed. Failures are reported as events
+/// and retried.
 async fn read(
     consumer: Arc<CliConsumer>,
     queue: MessageQueue,
@@ -828,60 +929,65 @@ async fn read(
 ) {
     let mut offset = None;
     loop {
-        let reading = async {
-            let from = match offset {
-                Some(offset) => offset,
-                None => consumer.first_offset(&address, &queue).await?,
-            };
-            // A command that only reads existing messages does not wait for new ones.
-            let max = consumer
-                .admin
-                .max_offset(&address, &queue.topic, queue.queue_id)
-                .await?;
-            if from >= max
-                && events
-                    .send(CliConsumerEvent::End(queue.clone()))
-                    .await
-                    .is_err()
-            {
-                return Ok(None);
-            }
-            let (messages, next, _) = consumer.pull(&address, &queue, from).await?;
-            for message in messages {
-                // The broker filters only by the hash of the tag, so each client must compare the
-                // tag itself.
-                let tag = message
-                    .properties
-                    .get(property::TAGS)
-                    .cloned()
-                    .unwrap_or_default();
-                let wanted = consumer.tags.is_empty() || consumer.tags.contains(&tag);
-                if wanted
-                    && events
-                        .send(CliConsumerEvent::Message(queue.clone(), Box::new(message)))
-                        .await
-                        .is_err()
-                {
-                    return Ok(None);
-                }
-            }
-            anyhow::Ok(Some(next))
-        };
-        match reading.await {
-            Ok(Some(next)) => offset = Some(next),
+        match read_batch(&consumer, &queue, &address, offset, &events).await {
+            Ok(Some(next_offset)) => offset = Some(next_offset),
             Ok(None) => return,
-            Err(e) => {
-                if events
-                    .send(CliConsumerEvent::Failed(queue.clone(), e))
-                    .await
-                    .is_err()
-                {
+            Err(error) => {
+                let event = CliConsumerEvent::Failed(queue.clone(), error);
+                if events.send(event).await.is_err() {
                     return;
                 }
                 tokio::time::sleep(RETRY).await;
             }
         }
     }
+}
+
+/// Pulls one batch from `offset`, or from the consumer's starting point if that is `None`, and sends
+/// its messages to `events`. Returns the next offset, or `None` if `events` is closed.
+async fn read_batch(
+    consumer: &CliConsumer,
+    queue: &MessageQueue,
+    address: &str,
+    offset: Option<i64>,
+    events: &mpsc::Sender<CliConsumerEvent>,
+) -> Result<Option<i64>> {
+    let start_offset = match offset {
+        Some(offset) => offset,
+        None => consumer.first_offset(address, queue).await?,
+    };
+
+    // Report the end of the queue before the long poll, so that a command that reads only existing
+    // messages does not wait for new ones.
+    let max_offset = consumer
+        .admin
+        .max_offset(address, &queue.topic, queue.queue_id)
+        .await?;
+    if start_offset >= max_offset {
+        let event = CliConsumerEvent::End(queue.clone());
+        if events.send(event).await.is_err() {
+            return Ok(None);
+        }
+    }
+
+    let (messages, next_offset) = consumer.pull(address, queue, start_offset).await?;
+    for message in messages {
+        // The broker filters only by the hash of the tag, so the client must compare the tag itself.
+        let tag = message
+            .properties
+            .get(property::TAGS)
+            .cloned()
+            .unwrap_or_default();
+        if !consumer.tags.is_empty() && !consumer.tags.contains(&tag) {
+            continue;
+        }
+
+        let event = CliConsumerEvent::Message(queue.clone(), Box::new(message));
+        if events.send(event).await.is_err() {
+            return Ok(None);
+        }
+    }
+    Ok(Some(next_offset))
 }
 
 #[cfg(test)]

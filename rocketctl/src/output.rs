@@ -17,7 +17,8 @@ macro_rules! say {
     ($($arg:tt)*) => { $crate::output::write_out(format_args!("{}\n", format_args!($($arg)*))) };
 }
 
-/// `println!` for a process that continues when nobody reads its output any more.
+/// `println!` that ignores write errors, for a process that keeps running when its output is
+/// closed.
 macro_rules! tell {
     ($($arg:tt)*) => {{
         use std::io::Write as _;
@@ -27,31 +28,34 @@ macro_rules! tell {
 
 static OUTLIVES_READER: AtomicBool = AtomicBool::new(false);
 
-/// From now on, a closed output does not end the program. So a command finishes its work, and its
-/// exit code says whether that has succeeded.
+/// Keeps the program running from now on if its output is closed. A command then finishes its work,
+/// and its exit code says whether the work succeeded.
 pub(crate) fn outlive_reader() {
     OUTLIVES_READER.store(true, Ordering::Relaxed);
 }
 
+/// Writes to standard output. If the reader has closed it, the program exits with 0, unless
+/// [`outlive_reader`] was called. After any other error it exits with 1.
 pub(crate) fn write_out(text: fmt::Arguments<'_>) {
-    if let Err(e) = std::io::stdout().write_fmt(text) {
-        let is_closed = e.kind() == std::io::ErrorKind::BrokenPipe;
-        if !is_closed {
-            eprintln!("error: cannot write the output: {e}");
-        }
-        if !(is_closed && OUTLIVES_READER.load(Ordering::Relaxed)) {
-            std::process::exit(i32::from(!is_closed));
-        }
+    let Err(e) = std::io::stdout().write_fmt(text) else {
+        return;
+    };
+    if e.kind() != std::io::ErrorKind::BrokenPipe {
+        eprintln!("error: cannot write the output: {e}");
+        std::process::exit(1);
+    }
+    if !OUTLIVES_READER.load(Ordering::Relaxed) {
+        std::process::exit(0);
     }
 }
 
-/// Text that ends its own lines.
+/// Prints text without adding a newline.
 pub(crate) fn print(text: &str) {
     write_out(format_args!("{text}"));
 }
 
-/// A line with text of others, such as a message. On a terminal, its control characters are shown
-/// and have no effect.
+/// Makes untrusted text, such as a message body, safe to print. On a terminal, its control
+/// characters are escaped, so that they have no effect.
 pub(crate) fn sanitize(line: &str) -> Cow<'_, str> {
     if std::io::stdout().is_terminal() {
         escaped(line, "\t")
@@ -60,16 +64,17 @@ pub(crate) fn sanitize(line: &str) -> Cow<'_, str> {
     }
 }
 
-/// Replaces control characters other than those in `kept`, in the notation of JSON.
+/// Escapes control characters as JSON does, except for those in `kept`.
 fn escaped<'a>(text: &'a str, kept: &str) -> Cow<'a, str> {
-    let is_shown = |c: char| c.is_control() && !kept.contains(c);
-    if !text.contains(is_shown) {
+    let needs_escape = |c: char| c.is_control() && !kept.contains(c);
+    if !text.contains(needs_escape) {
         return text.into();
     }
+
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            c if !is_shown(c) => out.push(c),
+            c if !needs_escape(c) => out.push(c),
             '\n' => out.push_str("\\n"),
             '\r' => out.push_str("\\r"),
             c => out.push_str(&format!("\\u{:04x}", u32::from(c))),
@@ -101,7 +106,7 @@ impl OutputFormat {
         Ok(())
     }
 
-    /// Prints the value, or calls `table`.
+    /// Calls `table` if the format is `Table`, and otherwise prints the value as JSON or YAML.
     pub(crate) fn show(self, value: &impl Serialize, table: impl FnOnce()) -> anyhow::Result<()> {
         if self == OutputFormat::Table {
             table();
@@ -138,6 +143,7 @@ impl TextTable {
                 .unwrap_or(0)
         };
         let widths: Vec<usize> = (0..columns).map(width).collect();
+
         let mut out = String::new();
         for row in &self.rows {
             let mut line = String::new();
@@ -164,9 +170,9 @@ pub(crate) enum Colour {
 
 /// The text in a colour, if standard output shows colours.
 pub(crate) fn coloured(text: &str, colour: Colour) -> String {
-    let plain = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty())
+    let is_plain = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty())
         || !std::io::stdout().is_terminal();
-    if plain {
+    if is_plain {
         text.to_owned()
     } else {
         format!("\x1b[{}m{text}\x1b[0m", colour as u8)
@@ -185,7 +191,8 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// A timestamp in milliseconds as local time, in the format of upstream's tools.
+/// Formats a timestamp in milliseconds as local time, as upstream's tools do. Returns an empty
+/// string if the timestamp is not positive or out of range.
 pub(crate) fn time(ms: i64) -> String {
     match jiff::Timestamp::from_millisecond(ms) {
         Ok(at) if ms > 0 => at

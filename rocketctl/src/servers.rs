@@ -12,11 +12,11 @@ use crate::state::SUPERVISED;
 
 const SHUTDOWN_HELP: &str = "\
 Stop all name servers, brokers or controllers that you have started on this machine.
-The pods of a local cluster are left out: `rocketctl down` stops them.
+The pods of a local cluster are not affected: `rocketctl down` stops them.
 
 Usage: mqshutdown <namesrv|broker|controller>";
 
-/// A program that this one can replace.
+/// A program that this executable can act as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MulticallProgram {
     NameServer,
@@ -25,7 +25,7 @@ pub(crate) enum MulticallProgram {
     Shutdown,
     /// mqadmin, whose commands are translated into those of `rocketctl`.
     Admin,
-    /// The plugin of kubectl.
+    /// The kubectl plugin.
     Plugin,
 }
 
@@ -45,14 +45,14 @@ impl MulticallProgram {
     /// Selects the program by the name of the executable or by the first argument. Also returns the
     /// arguments, beginning with that name.
     pub(crate) fn pick(args: &[OsString]) -> Option<(Self, &[OsString])> {
-        let called = args
+        let named_program = args
             .first()
             .and_then(|a| Path::new(a).file_name())
             .and_then(Self::from_name);
-        if let Some(role) = called {
-            return Some((role, args));
+        if let Some(program) = named_program {
+            return Some((program, args));
         }
-        Self::from_name(args.get(1)?).map(|role| (role, &args[1..]))
+        Self::from_name(args.get(1)?).map(|program| (program, &args[1..]))
     }
 
     pub(crate) fn run(self, args: &[OsString]) -> ExitCode {
@@ -60,11 +60,12 @@ impl MulticallProgram {
             eprintln!("{e:#}");
             return ExitCode::FAILURE;
         }
+
         match self {
             Self::NameServer => namesrv::cli::main(args.iter().cloned()),
             Self::Controller => namesrv::cli::controller_main(args.iter().cloned()),
             Self::Broker => broker::cli::main(args.iter().cloned()),
-            // Their arguments were parsed before.
+            // The caller parses and runs these two programs itself.
             Self::Admin | Self::Plugin => ExitCode::FAILURE,
             Self::Shutdown => match shutdown(args) {
                 Ok(()) => ExitCode::SUCCESS,
@@ -77,16 +78,18 @@ impl MulticallProgram {
     }
 }
 
-/// Ends this process when its supervisor ends. Otherwise the next supervisor could not start the
-/// pod again.
+/// Arranges for this process to get SIGTERM when its supervisor exits. Otherwise the next
+/// supervisor could not start the pod again.
 pub(crate) fn exit_with_supervisor() -> Result<()> {
     let Ok(supervisor) = std::env::var(SUPERVISED) else {
         return Ok(());
     };
+
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
         .context("cannot ask for the supervisor's death signal")?;
-    // The supervisor may have ended before the line above.
+
+    // The supervisor may have exited before the death signal was set.
     let parent = Pid::as_raw(rustix::process::getppid());
     if cfg!(target_os = "linux") && parent.to_string() != supervisor {
         bail!("the supervisor (process {supervisor}) is gone");
@@ -98,7 +101,7 @@ pub(crate) fn exit_with_supervisor() -> Result<()> {
 /// script does. Pods of a local cluster are left out, because their supervisor would restart them;
 /// `rocketctl down` stops them.
 fn shutdown(args: &[OsString]) -> Result<()> {
-    let wanted = match args.get(1).and_then(|a| a.to_str()) {
+    let server_name = match args.get(1).and_then(|a| a.to_str()) {
         Some("namesrv") => "mqnamesrv",
         Some("broker") => "mqbroker",
         Some("controller") => "mqcontroller",
@@ -111,12 +114,12 @@ fn shutdown(args: &[OsString]) -> Result<()> {
         }
         _ => bail!("usage: mqshutdown namesrv | broker | controller"),
     };
-    let mut stopped = 0;
-    let mut supervised = 0;
-    for entry in std::fs::read_dir("/proc")
-        .context("cannot list processes; this needs /proc")?
-        .flatten()
-    {
+
+    let mut stopped_count = 0;
+    let mut supervised_count = 0;
+    let processes =
+        std::fs::read_dir("/proc").context("cannot list processes; this needs /proc")?;
+    for entry in processes.flatten() {
         let Some(pid) = entry
             .file_name()
             .to_str()
@@ -125,44 +128,54 @@ fn shutdown(args: &[OsString]) -> Result<()> {
         else {
             continue;
         };
-        let Ok(command) = std::fs::read(entry.path().join("cmdline")) else {
+        let Ok(cmdline) = std::fs::read(entry.path().join("cmdline")) else {
             continue;
         };
-        if !is_server(&command, wanted) || pid == rustix::process::getpid() {
+        if !is_server(&cmdline, server_name) || pid == rustix::process::getpid() {
             continue;
         }
-        let environment = std::fs::read(entry.path().join("environ")).unwrap_or_default();
-        if environment
-            .split(|b| *b == 0)
-            .any(|v| v.starts_with(format!("{SUPERVISED}=").as_bytes()))
-        {
-            supervised += 1;
+
+        if is_supervised(&entry.path()) {
+            supervised_count += 1;
             continue;
         }
-        // Processes of other users are not stopped.
+        // This fails for the processes of other users, which are skipped.
         if kill_process(pid, Signal::TERM).is_ok() {
             say!(
-                "Send shutdown request to {wanted}({}) OK",
+                "Send shutdown request to {server_name}({}) OK",
                 pid.as_raw_nonzero()
             );
-            stopped += 1;
+            stopped_count += 1;
         }
     }
-    match (stopped, supervised) {
-        (0, 0) => bail!("No {wanted} running."),
+
+    match (stopped_count, supervised_count) {
+        (0, 0) => bail!("No {server_name} running."),
         (0, _) => {
-            bail!("every {wanted} here belongs to a local cluster: stop it with `rocketctl down`")
+            bail!(
+                "every {server_name} here belongs to a local cluster: stop it with `rocketctl down`"
+            )
         }
         _ => Ok(()),
     }
 }
 
-/// Whether the process has this name, or has it as the first argument of `rocketctl`.
-fn is_server(cmdline: &[u8], wanted: &str) -> bool {
+/// Whether the process with this directory in `/proc` is a pod of a local cluster.
+fn is_supervised(process_dir: &Path) -> bool {
+    let environment = std::fs::read(process_dir.join("environ")).unwrap_or_default();
+    let prefix = format!("{SUPERVISED}=");
+    environment
+        .split(|b| *b == 0)
+        .any(|variable| variable.starts_with(prefix.as_bytes()))
+}
+
+/// Whether a command line runs `server_name`, either directly or as the first argument of
+/// `rocketctl`.
+fn is_server(cmdline: &[u8], server_name: &str) -> bool {
     let mut words = cmdline.split(|b| *b == 0).map(String::from_utf8_lossy);
     let program = words.next().unwrap_or_default();
     let name = Path::new(program.as_ref()).file_name().unwrap_or_default();
-    name == wanted || name == "rocketctl" && words.next().is_some_and(|w| w == wanted)
+    name == server_name || name == "rocketctl" && words.next().is_some_and(|w| w == server_name)
 }
 
 #[cfg(test)]

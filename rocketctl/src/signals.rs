@@ -1,11 +1,12 @@
-//! SIGTERM and SIGINT. The first process of a container gets only signals that it handles.
+//! Handling of SIGTERM and SIGINT. The first process of a container receives only the signals for
+//! which it has a handler.
 
 use std::io;
 
 use anyhow::Result;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Shells report the end by a signal as this plus its number.
+/// Shells report a process that a signal killed with this exit code plus the signal's number.
 const SIGNAL_EXIT_CODE: i32 = 128;
 
 /// Handles both signals from now on. The future returns the first one that arrives.
@@ -20,18 +21,19 @@ pub(crate) fn stop_signal() -> io::Result<impl Future<Output = SignalKind>> {
     })
 }
 
-/// For commands that do not handle the signals: lets them end a container's first process, as they
-/// end any other.
+/// Makes SIGTERM and SIGINT terminate this process if it is the first process of a container, as
+/// they would terminate any other process. This is for commands that do not handle the signals.
 pub(crate) fn exit_on_stop_signal() -> Result<()> {
     if std::process::id() != 1 {
         return Ok(());
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()?;
-    let stopped = runtime.block_on(async { stop_signal() })?;
+    let stop_request = runtime.block_on(async { stop_signal() })?;
     std::thread::spawn(move || {
-        std::process::exit(SIGNAL_EXIT_CODE + runtime.block_on(stopped).as_raw_value())
+        std::process::exit(SIGNAL_EXIT_CODE + runtime.block_on(stop_request).as_raw_value())
     });
     Ok(())
 }

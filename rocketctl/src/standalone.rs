@@ -1,11 +1,11 @@
-//! The command `standalone`: name server, broker, gRPC and console in one process, as the container
-//! of an application's tests.
+//! The `standalone` command: name server, broker, gRPC and console in one process, for use as a
+//! container in an application's tests.
 //!
-//! Behind a port mapping, the process does not know where clients reach it. gRPC clients say so in
-//! their requests. Remoting clients do not, but the HTTP request with which a test waits for the
-//! container does; so the broker's port answers it, and [`AdvertisedAddressByClientHost`] remembers
-//! its `Host`. Broker and console use another port of the name server, which names the broker's own
-//! address.
+//! With a port mapping, the process does not know at which address clients reach it. gRPC clients
+//! include that address in their requests. Remoting clients do not, but a test first waits for the
+//! container with an HTTP readiness request. So the broker's port serves that request, and
+//! [`AdvertisedAddressByClientHost`] remembers its `Host` header. The broker and the console use a
+//! second port of the name server, whose routes contain the broker's own address.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -27,14 +27,15 @@ use remoting::http::{HealthProbeFailure, ReadinessProbe};
 use crate::admin::topic::{check_name, default_config};
 use crate::console::ConsoleServer;
 
-/// The beginning of the line that is printed when everything serves.
+/// The beginning of the line that is printed once all servers are ready.
 const READY_LINE: &str = "RocketCluster is ready";
-/// Log files are allocated when they are created, and a test needs little room.
+/// The size of a CommitLog file. It is small because files are preallocated and tests store little.
 const LOG_FILE_BYTES: i64 = 64 * 1024 * 1024;
-/// Limit of the hosts whose way to the broker is remembered; a further one replaces the oldest.
+/// The maximum number of client hosts whose broker address is remembered. A further host evicts the
+/// oldest entry.
 const MAX_CLIENT_HOSTS: usize = 256;
-/// Limit of the first registration, and of each request that creates a topic or a group. They go to
-/// this process, but wait for its disk.
+/// The timeout of the first registration, and of each request that creates a topic or a group.
+/// These requests stay within this process, but wait for its disk.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 const MESSAGE_TYPE: &str = "message.type";
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -42,21 +43,22 @@ const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Args, Debug)]
 pub(crate) struct StandaloneArgs {
     /// Create this topic; may be repeated. TYPE is the kind of messages that gRPC clients send to
-    /// it: NORMAL (for a new topic: the default), FIFO, DELAY, TRANSACTION, PRIORITY, LITE or MIXED
-    #[arg(short = 't', long = "topic", value_name = "NAME[:TYPE]", value_delimiter = ',', value_parser = topic)]
+    /// it: NORMAL (the default for a new topic), FIFO, DELAY, TRANSACTION, PRIORITY, LITE or MIXED
+    #[arg(short = 't', long = "topic", value_name = "NAME[:TYPE]", value_delimiter = ',', value_parser = parse_topic)]
     topics: Vec<(String, TopicConfigPatch)>,
-    /// Number of queues of these topics (for a new topic: 8)
+    /// Number of queues of each topic given with --topic (default for a new topic: 8)
     #[arg(short = 'q', long)]
     queues: Option<u16>,
     /// Create this consumer group; may be repeated. With FIFO, its gRPC consumers get the messages
     /// of a message group in order; with LITE=TOPIC, they read the lite topics of this topic
-    #[arg(short = 'g', long = "group", value_name = "NAME[:FIFO|:LITE=TOPIC]", value_delimiter = ',', value_parser = group)]
+    #[arg(short = 'g', long = "group", value_name = "NAME[:FIFO|:LITE=TOPIC]", value_delimiter = ',', value_parser = parse_group)]
     groups: Vec<SubscriptionGroupConfig>,
-    /// Where remoting clients of other hosts reach the broker (default: where their host has
-    /// requested /readyz from the broker's port, or else the broker's own address)
-    #[arg(long, value_name = "HOST:PORT", value_parser = endpoint)]
+    /// Address at which remoting clients on other hosts reach the broker (default: the address at
+    /// which their host requested /readyz from the broker's port, or else the broker's own address)
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_endpoint)]
     advertise: Option<String>,
-    /// Properties file of the broker. Variables such as ROCKETMQ_LISTEN_PORT set its keys, too
+    /// Properties file of the broker. Environment variables such as ROCKETMQ_LISTEN_PORT also set
+    /// its keys
     #[arg(short = 'c', long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Directory for messages and settings
@@ -75,19 +77,20 @@ pub(crate) struct StandaloneArgs {
     console_port: u16,
 }
 
-/// The broker checks the type.
-fn topic(text: &str) -> Result<(String, TopicConfigPatch)> {
+/// Parses `NAME[:TYPE]`. The type is validated later, by the broker.
+fn parse_topic(text: &str) -> Result<(String, TopicConfigPatch)> {
     let mut name = text;
     let mut patch = TopicConfigPatch::default();
-    if let Some((before, kind)) = text.split_once(':') {
-        name = before;
-        patch.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), kind.to_owned())]);
+    if let Some((topic_name, message_type)) = text.split_once(':') {
+        name = topic_name;
+        patch.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), message_type.to_owned())]);
     }
     check_name(name)?;
     Ok((name.to_owned(), patch))
 }
 
-fn group(text: &str) -> Result<SubscriptionGroupConfig> {
+/// Parses `NAME`, `NAME:FIFO` or `NAME:LITE=TOPIC`.
+fn parse_group(text: &str) -> Result<SubscriptionGroupConfig> {
     let (name, kind) = text.split_once(':').unwrap_or((text, ""));
     let mut group = SubscriptionGroupConfig::new(name);
     if let Some(parent) = kind.strip_prefix("LITE=") {
@@ -101,7 +104,7 @@ fn group(text: &str) -> Result<SubscriptionGroupConfig> {
     Ok(group)
 }
 
-fn endpoint(text: &str) -> Result<String> {
+fn parse_endpoint(text: &str) -> Result<String> {
     let (host, port) = text.rsplit_once(':').unwrap_or_default();
     ensure!(
         !host.is_empty() && port.parse::<u16>().is_ok(),
@@ -113,39 +116,45 @@ fn endpoint(text: &str) -> Result<String> {
 /// Where the remoting clients of each host reach the broker.
 #[derive(Debug, Default)]
 struct AdvertisedAddressByClientHost {
-    /// `--advertise`.
+    /// The address given with `--advertise`.
     configured: Option<String>,
     /// Readiness requests are not signed, so with access control they change no route.
     has_access_control: bool,
-    /// What the readiness requests of these hosts have said, the oldest first. So a host can
-    /// mislead only its own clients.
+    /// The address that each host used in its latest readiness request, oldest first. Because the
+    /// addresses are kept per host, a host can misdirect only its own clients.
     address_by_client_ip: Mutex<VecDeque<(IpAddr, String)>>,
     is_ready: AtomicBool,
 }
 
 impl AdvertisedAddressByClientHost {
-    /// `None` stands for the broker's own address.
+    /// The broker address to advertise to `client`, or `None` for the broker's own address.
     fn broker_address(&self, client: IpAddr) -> Option<String> {
-        // A command inside the container may not reach the published port.
-        let configured = self.configured.clone().filter(|_| !client.is_loopback());
-        configured.or_else(|| {
-            let learned = self.address_by_client_ip.lock();
-            let found = learned.iter().find(|(host, _)| *host == client);
-            found.map(|(_, endpoint)| endpoint.clone())
-        })
+        // A command inside the container may be unable to reach the published port.
+        if self.configured.is_some() && !client.is_loopback() {
+            return self.configured.clone();
+        }
+
+        self.address_by_client_ip
+            .lock()
+            .iter()
+            .find(|(host, _)| *host == client)
+            .map(|(_, endpoint)| endpoint.clone())
     }
 }
 
 impl ReadinessProbe for AdvertisedAddressByClientHost {
     fn ready(&self, client: IpAddr, endpoint: Option<String>) -> Result<(), HealthProbeFailure> {
-        if let Some(endpoint) = endpoint.filter(|_| !self.has_access_control) {
-            let mut learned = self.address_by_client_ip.lock();
-            learned.retain(|(host, _)| *host != client);
-            if learned.len() == MAX_CLIENT_HOSTS {
-                learned.pop_front();
+        if let Some(endpoint) = endpoint
+            && !self.has_access_control
+        {
+            let mut addresses = self.address_by_client_ip.lock();
+            addresses.retain(|(host, _)| *host != client);
+            if addresses.len() == MAX_CLIENT_HOSTS {
+                addresses.pop_front();
             }
-            learned.push_back((client, endpoint));
+            addresses.push_back((client, endpoint));
         }
+
         if self.is_ready.load(Ordering::Acquire) {
             Ok(())
         } else {
@@ -157,6 +166,7 @@ impl ReadinessProbe for AdvertisedAddressByClientHost {
 /// Runs the servers until SIGTERM or SIGINT.
 pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
     broker::cli::init_logging();
+
     let settings = broker::cli::embedded_settings(args.config.as_deref(), |config| {
         *config = BrokerConfig {
             broker_name: "broker-a".to_owned(),
@@ -167,32 +177,39 @@ pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
             shutdown_drain_ms: 0,
             ..config.clone()
         };
-        // Everybody may change things in the console. In a container, published ports decide who
-        // reaches it.
+        // The console lets anyone make changes, so listen only on loopback. In a container, the
+        // published ports control who can reach it instead.
         if !container::is_in_image() {
             config.bind_address = Ipv4Addr::LOCALHOST.to_string();
         }
     })?;
-    let advertised = settings.raw_config.broker_ip1.parse::<IpAddr>();
+
+    let advertises_external_ip = settings
+        .raw_config
+        .broker_ip1
+        .parse::<IpAddr>()
+        .is_ok_and(|ip| !ip.is_loopback());
     ensure!(
-        !settings.bind_address.is_loopback() || advertised.ok().is_none_or(|ip| ip.is_loopback()),
+        !settings.bind_address.is_loopback() || !advertises_external_ip,
         "brokerIP1 is {}, but the server listens only on {}: set bindAddress",
         settings.raw_config.broker_ip1,
         settings.bind_address
     );
+
     broker::cli::check_store(&settings)?;
     broker::cli::runtime(&settings)?.block_on(serve(args, settings))
 }
 
 async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()> {
-    let stopped = crate::signals::stop_signal().context("cannot listen for signals")?;
+    let stop_request = crate::signals::stop_signal().context("cannot listen for signals")?;
     let has_access_control =
         settings.raw_config.acl_enable || settings.raw_config.authentication_enabled;
-    let ports = Arc::new(AdvertisedAddressByClientHost {
+    let addresses = Arc::new(AdvertisedAddressByClientHost {
         configured: args.advertise.clone(),
         has_access_control,
         ..AdvertisedAddressByClientHost::default()
     });
+
     let console = ConsoleServer::open(
         SocketAddr::new(settings.bind_address, args.console_port),
         console::ConsoleSettings {
@@ -201,18 +218,20 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
             ..console::ConsoleSettings::default()
         },
     )?;
-    let name_server = start_name_server(args, &settings, Arc::clone(&ports)).await?;
-    settings.raw_config.namesrv_addr = reachable(name_server.address()).to_string();
-    settings.readiness = Some(Arc::clone(&ports) as _);
+    let name_server = start_name_server(args, &settings, Arc::clone(&addresses)).await?;
+    settings.raw_config.namesrv_addr = reachable_address(name_server.address()).to_string();
+    settings.readiness = Some(Arc::clone(&addresses) as _);
     let broker = Broker::start(settings).await?;
 
+    // This future finishes the startup and then stays pending, so it completes only on failure.
     let announce = async {
         create_topics_and_groups(args, &broker).await?;
         let node = &broker.state.node;
         let console_port = console.address().port();
         let config = node.config();
         console.spawn(config.namesrv_addr.clone())?;
-        ports.is_ready.store(true, Ordering::Release);
+
+        addresses.is_ready.store(true, Ordering::Release);
         broker::cli::serve_health_check(&broker, Some(config.namesrv_addr.clone()));
         // Tests that were written for upstream's image wait for this line.
         tell!("{}", broker::cli::boot_line(&broker));
@@ -224,11 +243,13 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
         );
         std::future::pending::<Result<()>>().await
     };
+
     let result = tokio::select! {
-        failed = announce => failed,
-        _ = stopped => Ok(()),
+        failure = announce => failure,
+        _ = stop_request => Ok(()),
     };
-    ports.is_ready.store(false, Ordering::Release);
+
+    addresses.is_ready.store(false, Ordering::Release);
     broker.shutdown().await;
     name_server.shutdown().await;
     result
@@ -237,7 +258,7 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
 async fn start_name_server(
     args: &StandaloneArgs,
     broker: &BrokerSettings,
-    ports: Arc<AdvertisedAddressByClientHost>,
+    addresses: Arc<AdvertisedAddressByClientHost>,
 ) -> Result<NameServer> {
     let config = NamesrvConfig {
         bind_address: broker.bind_address.to_string(),
@@ -250,15 +271,16 @@ async fn start_name_server(
         enable_namespace_v2: broker.raw_config.enable_namespace_v2,
         ..NamesrvConfig::default()
     };
-    let published = Arc::new(move |client: IpAddr| ports.broker_address(client));
-    // The message of this error contains its cause already.
-    NameServer::start_published(config, args.namesrv_port, published)
+
+    let published_address = Arc::new(move |client: IpAddr| addresses.broker_address(client));
+    // The message of this error already contains its cause, so it is not chained.
+    NameServer::start_published(config, args.namesrv_port, published_address)
         .await
         .map_err(|error| anyhow!("the name server cannot start: {error}"))
 }
 
-/// Where this process reaches one of its own ports.
-fn reachable(listening: SocketAddr) -> SocketAddr {
+/// The address at which this process reaches one of its own listeners.
+fn reachable_address(listening: SocketAddr) -> SocketAddr {
     if listening.ip().is_unspecified() {
         (Ipv4Addr::LOCALHOST, listening.port()).into()
     } else {
@@ -266,14 +288,16 @@ fn reachable(listening: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Returns when the name server knows the broker and these topics. Those of an earlier start keep
-/// the settings that the options do not name, and all their read queues.
+/// Creates the topics and groups of the options, and returns once the name server has their routes.
+/// Topics and groups from an earlier run keep all their read queues, and the settings that the
+/// options do not specify.
 async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Result<()> {
     let node = &broker.state.node;
     tokio::time::timeout(SETUP_TIMEOUT, node.registrar.wait_registered())
         .await
         .context("the broker cannot register with the name server")?;
-    let address = reachable(node.listen_address()).to_string();
+
+    let address = reachable_address(node.listen_address()).to_string();
     let mut client = crate::client::client(&address);
     client.credentials = client
         .credentials
@@ -283,44 +307,66 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
         node.config().namesrv_addr.clone(),
     )
     .with_timeout(SETUP_TIMEOUT);
-    // Groups come first: whoever waits for the last topic may use everything.
-    for given in &args.groups {
-        let name = &given.group_name;
-        let mut group = match broker.state.metadata.groups.find(name) {
-            Some(known) => SubscriptionGroupConfig::clone(&known),
-            None => SubscriptionGroupConfig::new(name),
-        };
-        group.consume_message_orderly |= given.consume_message_orderly;
-        let before = group.attributes.clone();
-        group.attributes.extend(given.attributes.clone());
-        group.attributes = attribute_patch(&before, &group.attributes);
+
+    // Create the groups first, so that everything is usable as soon as the last topic appears.
+    for requested in &args.groups {
+        let name = &requested.group_name;
         admin
-            .create_subscription_group(&address, &group)
+            .create_subscription_group(&address, &group_update(broker, requested))
             .await
             .with_context(|| format!("cannot create the group {name}"))?;
     }
+
     let masters = [address];
     for (name, patch) in &args.topics {
-        let mut default = default_config(name);
-        default.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), "NORMAL".to_owned())]);
-        let patch = TopicConfigPatch {
-            read_queues: args.queues.map(i32::from),
-            write_queues: args.queues.map(i32::from),
-            never_shrinks_read_queues: true,
-            ..patch.clone()
-        };
-        let created = async {
-            let changes = admin.plan_topic_patch(&masters, &default, &patch).await?;
-            admin.apply_topic_changes(&changes).await.into_result()
-        };
-        created
+        create_topic(&admin, &masters, name, patch, args.queues)
             .await
             .with_context(|| format!("cannot create the topic {name}"))?;
-        // The broker waits only a second for a name server that is slow.
+
+        // The broker waits at most a second for a slow name server, so the route may appear later.
         while admin.topic_route(name).await?.is_none() {
             tokio::time::sleep(ROUTE_POLL_INTERVAL).await;
         }
     }
+    Ok(())
+}
+
+/// The request body that adds the settings of a `--group` option to the broker's group, or creates
+/// the group.
+fn group_update(broker: &Broker, requested: &SubscriptionGroupConfig) -> SubscriptionGroupConfig {
+    let name = &requested.group_name;
+    let mut group = match broker.state.metadata.groups.find(name) {
+        Some(existing) => SubscriptionGroupConfig::clone(&existing),
+        None => SubscriptionGroupConfig::new(name),
+    };
+    group.consume_message_orderly |= requested.consume_message_orderly;
+
+    // The broker expects the attributes as a list of changes.
+    let old_attributes = group.attributes.clone();
+    group.attributes.extend(requested.attributes.clone());
+    group.attributes = attribute_patch(&old_attributes, &group.attributes);
+    group
+}
+
+/// Creates the topic of a `--topic` option, or applies the option to the existing topic.
+async fn create_topic(
+    admin: &AdminClient,
+    masters: &[String],
+    name: &str,
+    requested: &TopicConfigPatch,
+    queue_count: Option<u16>,
+) -> Result<()> {
+    let mut defaults = default_config(name);
+    defaults.attributes = BTreeMap::from([(MESSAGE_TYPE.to_owned(), "NORMAL".to_owned())]);
+    let patch = TopicConfigPatch {
+        read_queues: queue_count.map(i32::from),
+        write_queues: queue_count.map(i32::from),
+        never_shrinks_read_queues: true,
+        ..requested.clone()
+    };
+
+    let changes = admin.plan_topic_patch(masters, &defaults, &patch).await?;
+    admin.apply_topic_changes(&changes).await.into_result()?;
     Ok(())
 }
 

@@ -15,16 +15,18 @@ use store::{Disk as _, JavaDLedgerPaths, JavaDLedgerStore, RealDisk};
 
 use self::compare::{CommitLogSummary, StoreLocationArgs};
 
-/// The default of `diskMaxUsedSpaceRatio`. On a fuller disk, a broker begins to delete files.
+/// The default of `diskMaxUsedSpaceRatio`. If its disk is fuller than this, a broker begins to
+/// delete files.
 const DISK_WARNING_PERCENT: u64 = 75;
-/// Stands for the position of a member whose store cannot be read any more.
+/// Replaces `TERM:INDEX` for a member whose store can no longer be read.
 const LOST: &str = "lost";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum StoreCommand {
     /// Print where the log of a stopped broker begins and ends, as MIN-MAX:CHECKSUM
     Inspect(StoreLocationArgs),
-    /// Check that a stopped broker has the log of the other members, so that it may become master
+    /// Check that a stopped broker has the same log as the other members, so that it may become
+    /// master
     Compare(CompareArgs),
     /// Print where the log of a stopped DLedger member ends, as MEMBER=TERM:INDEX
     InspectDledger(BrokerConfigArgs),
@@ -44,10 +46,10 @@ pub(crate) struct BrokerConfigArgs {
 pub(crate) struct CompareArgs {
     #[command(flatten)]
     store: StoreLocationArgs,
-    /// What inspect has printed for another member; once for each
+    /// The output of inspect for another member; repeat for each member
     #[arg(long = "other", value_name = "MIN-MAX:CHECKSUM", required = true)]
     others: Vec<CommitLogSummary>,
-    /// Go on although another member has older files of the log
+    /// Continue even if another member has older log files that this store lacks
     #[arg(long)]
     accept_loss: bool,
 }
@@ -56,13 +58,13 @@ pub(crate) struct CompareArgs {
 pub(crate) struct ConvertDledgerArgs {
     #[command(flatten)]
     broker: BrokerConfigArgs,
-    /// An empty directory for the new store, or that of an interrupted conversion
+    /// An empty directory for the new store, or the directory of an interrupted conversion
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// What inspect-dledger has printed for another member, or MEMBER=lost; once for each
+    /// The output of inspect-dledger for another member, or MEMBER=lost; repeat for each member
     #[arg(long = "other", value_name = "MEMBER=TERM:INDEX")]
     others: Vec<DLedgerLogEnd>,
-    /// Convert although messages would be left out. Without it, the error lists them
+    /// Convert even if messages would be lost. Without this option, the error lists them
     #[arg(long)]
     accept_loss: bool,
 }
@@ -71,7 +73,7 @@ pub(crate) struct ConvertDledgerArgs {
 #[derive(Clone, Debug)]
 struct DLedgerLogEnd {
     member_id: String,
-    /// Term and index; `None` if the store is lost.
+    /// The term and index of the last entry; `None` if the store is lost.
     last_term_and_index: Option<(u64, u64)>,
 }
 
@@ -113,12 +115,12 @@ struct StoppedJavaDLedgerBroker {
     peer_ids: BTreeSet<String>,
 }
 
-/// The file is read without our table of keys, because it may have values that only the Java broker
-/// supports.
+/// Reads a broker's configuration file without validating its keys, because it may have values that
+/// only the Java broker supports.
 fn read_properties(file: &Path) -> Result<Properties> {
-    let about = || file.display().to_string();
-    let bytes = std::fs::read(file).with_context(about)?;
-    Properties::parse(&bytes).with_context(about)
+    let file_name = || file.display().to_string();
+    let bytes = std::fs::read(file).with_context(file_name)?;
+    Properties::parse(&bytes).with_context(file_name)
 }
 
 fn store_root(properties: &Properties) -> PathBuf {
@@ -141,37 +143,47 @@ impl StoppedJavaDLedgerBroker {
                 )
             })
         };
+
         let member = required("dLegerSelfId")?;
         let peer_ids = required("dLegerPeers")?
             .split(';')
             .filter_map(|peer| Some(peer.split_once('-')?.0.trim().to_owned()))
             .collect();
-        let mut paths = JavaDLedgerPaths::new(&store_root(&properties), member);
-        let dirs =
-            |list: &str| -> Vec<PathBuf> { list.split(',').map(|dir| dir.trim().into()).collect() };
-        if let Some(list) = value("storePathDLedgerCommitLog") {
-            paths.data_dirs = dirs(list);
-            // The library uses these only together with several directories.
-            if let (Some(more), 2..) = (value("readOnlyCommitLogStorePaths"), paths.data_dirs.len())
-            {
-                paths.data_dirs.extend(dirs(more));
-            }
-        }
-        if let Some(dir) = value("storePathCommitLog") {
-            paths.commit_log_dir = dir.into();
-        }
-        let store = JavaDLedgerStore::open(paths)?;
-        let last = store.last_entry();
-        let end = DLedgerLogEnd {
+
+        let store = JavaDLedgerStore::open(dledger_paths(&properties, member))?;
+        let last_entry = store.last_entry();
+        let log_end = DLedgerLogEnd {
             member_id: member.to_owned(),
-            last_term_and_index: Some((last.term, last.index)),
+            last_term_and_index: Some((last_entry.term, last_entry.index)),
         };
         Ok(Self {
             store,
-            log_end: end,
+            log_end,
             peer_ids,
         })
     }
+}
+
+/// The directories of a member's Java store, according to its configuration.
+fn dledger_paths(properties: &Properties, member_id: &str) -> JavaDLedgerPaths {
+    let value = |key| properties.get(key).filter(|value| !value.is_empty());
+    let split_dirs =
+        |list: &str| -> Vec<PathBuf> { list.split(',').map(|dir| dir.trim().into()).collect() };
+
+    let mut paths = JavaDLedgerPaths::new(&store_root(properties), member_id);
+    if let Some(list) = value("storePathDLedgerCommitLog") {
+        paths.data_dirs = split_dirs(list);
+        // Java's DLedger uses the read-only directories only if there are several writable ones.
+        if paths.data_dirs.len() >= 2
+            && let Some(read_only_list) = value("readOnlyCommitLogStorePaths")
+        {
+            paths.data_dirs.extend(split_dirs(read_only_list));
+        }
+    }
+    if let Some(dir) = value("storePathCommitLog") {
+        paths.commit_log_dir = dir.into();
+    }
+    paths
 }
 
 pub(crate) fn run(command: &StoreCommand) -> Result<()> {
@@ -191,7 +203,8 @@ pub(crate) fn run(command: &StoreCommand) -> Result<()> {
                 eprintln!("warning: {loss}");
             }
             if member.store.is_damaged()? {
-                // It does not show what this member has acknowledged.
+                // A damaged store does not show what this member has acknowledged, so report it as
+                // lost.
                 member.log_end.last_term_and_index = None;
             }
             say!("{}", member.log_end);
@@ -204,81 +217,98 @@ pub(crate) fn run(command: &StoreCommand) -> Result<()> {
 fn convert(args: &ConvertDledgerArgs) -> Result<()> {
     let StoppedJavaDLedgerBroker {
         store,
-        log_end: end,
+        log_end,
         peer_ids,
     } = StoppedJavaDLedgerBroker::open(&args.broker.config)?;
+
     let mut losses = store.losses()?;
-    losses.extend(check_most_recent(&end, &peer_ids, &args.others)?);
+    losses.extend(check_most_recent(&log_end, &peer_ids, &args.others)?);
     ensure!(
         losses.is_empty() || args.accept_loss,
         "{}. To convert without these messages, add --accept-loss",
         losses.join("; ")
     );
-    let mut shown = 0;
-    store.convert(&args.to, &RealDisk, &mut |done, total| {
-        let percent = done * 100 / total;
-        if std::mem::replace(&mut shown, percent) != percent {
+
+    let mut shown_percent = 0;
+    store.convert(&args.to, &RealDisk, &mut |converted, total| {
+        let percent = converted * 100 / total;
+        if percent != shown_percent {
+            shown_percent = percent;
             eprintln!("{percent} % of the log");
         }
     })?;
+
     say!(
         "{} is the store of member {}. Start it there, and the other members on empty directories.",
         args.to.display(),
-        end.member_id
+        log_end.member_id
     );
-    match RealDisk.usage(&args.to) {
-        Err(error) => eprintln!("warning: cannot tell how full its disk is: {error}"),
-        Ok(disk)
-            if disk.total_bytes.saturating_sub(disk.free_bytes)
-                > disk.total_bytes / 100 * DISK_WARNING_PERCENT =>
-        {
-            eprintln!(
-                "warning: its disk is more than {DISK_WARNING_PERCENT} % full. Make room first, because a broker deletes its oldest messages when the disk gets full"
-            );
-        }
-        Ok(_) => {}
-    }
+    warn_if_disk_is_full(&args.to);
     Ok(())
 }
 
-/// Refuses a member that is behind another one. Returns a sentence if too few members are left to
-/// know that it has every acknowledged message.
+/// Warns if the disk of `directory` is so full that a broker would begin to delete messages.
+fn warn_if_disk_is_full(directory: &Path) {
+    let usage = match RealDisk.usage(directory) {
+        Ok(usage) => usage,
+        Err(error) => {
+            eprintln!("warning: cannot tell how full its disk is: {error}");
+            return;
+        }
+    };
+
+    let used_bytes = usage.total_bytes.saturating_sub(usage.free_bytes);
+    if used_bytes > usage.total_bytes / 100 * DISK_WARNING_PERCENT {
+        eprintln!(
+            "warning: its disk is more than {DISK_WARNING_PERCENT} % full. Make room first, because a broker deletes its oldest messages when the disk gets full"
+        );
+    }
+}
+
+/// Fails if the log of `candidate` is behind that of another member. Returns a warning if too few
+/// members still have a log to be sure that `candidate` has every acknowledged message.
 fn check_most_recent(
-    own: &DLedgerLogEnd,
-    group: &BTreeSet<String>,
+    candidate: &DLedgerLogEnd,
+    peer_ids: &BTreeSet<String>,
     others: &[DLedgerLogEnd],
 ) -> Result<Option<String>> {
-    let mut ends = BTreeMap::from([(&own.member_id, own.last_term_and_index)]);
+    // Every member of the group must be accounted for, each with a single log end.
+    let mut ends = BTreeMap::from([(&candidate.member_id, candidate.last_term_and_index)]);
     for other in others {
         ensure!(
-            group.contains(&other.member_id),
+            peer_ids.contains(&other.member_id),
             "--other {other}: dLegerPeers has no such member"
         );
-        let before = ends.insert(&other.member_id, other.last_term_and_index);
+        let previous_end = ends.insert(&other.member_id, other.last_term_and_index);
         ensure!(
-            before.is_none_or(|before| before == other.last_term_and_index),
+            previous_end.is_none_or(|previous_end| previous_end == other.last_term_and_index),
             "--other {other}: the log of this member ends elsewhere"
         );
     }
-    if let Some(missing) = group.iter().find(|member| !ends.contains_key(member)) {
+    if let Some(missing) = peer_ids.iter().find(|member| !ends.contains_key(member)) {
         bail!(
             "only the member with the most recent log may be converted: run `rocketctl store inspect-dledger` on {missing}, \
              and give its output with --other (or --other {missing}={LOST} if its store is gone)"
         );
     }
+
     let best = others.iter().max_by_key(|other| other.last_term_and_index);
-    if let Some(best) = best.filter(|best| best.last_term_and_index > own.last_term_and_index) {
+    if let Some(best) = best
+        && best.last_term_and_index > candidate.last_term_and_index
+    {
         bail!(
-            "{own} is behind {best}: convert {} instead of this member",
+            "{candidate} is behind {best}: convert {} instead of this member",
             best.member_id
         );
     }
-    // An empty log may be a new volume, which has forgotten what it acknowledged.
-    let known = ends.values().filter(|end| **end > Some((0, 0))).count();
-    Ok((known <= group.len() / 2).then(|| {
+
+    // An empty log does not count: it may be on a new volume, which has lost what the member
+    // acknowledged.
+    let log_count = ends.values().filter(|end| **end > Some((0, 0))).count();
+    Ok((log_count <= peer_ids.len() / 2).then(|| {
         format!(
-            "only {known} of {} members have a log, so the others may have had more messages",
-            group.len()
+            "only {log_count} of {} members have a log, so the others may have had more messages",
+            peer_ids.len()
         )
     }))
 }

@@ -36,11 +36,12 @@ use harness::{LONG_ELECTION_TIMEOUT_MS, TIMEOUT, eventually_blocking};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
-/// Clusters in different data directories do not know each other's blocks of ports, so tests with
-/// `--single-address` take turns.
+/// Serializes the tests that use `--single-address`, because clusters in different data directories
+/// do not know each other's port ranges.
 static SINGLE_ADDRESS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
-/// The spec of a dledger cluster with these further fields, for a test without silent failures.
+/// Returns the spec of a dledger cluster with these additional fields. Its election timeout is
+/// long, so it suits only tests in which no member hangs.
 fn dledger(fields: &str, members: u32) -> String {
     let config = format!("{{electionTimeoutMs: {LONG_ELECTION_TIMEOUT_MS}}}");
     format!(
@@ -50,7 +51,8 @@ fn dledger(fields: &str, members: u32) -> String {
 
 struct LocalClusterFixture {
     directory: tempfile::TempDir,
-    /// Runs `rocketctl down` at the end of its input, so also when this program is interrupted.
+    /// A process that runs `rocketctl down` when its standard input closes, which also happens when
+    /// the test is interrupted.
     watchdog: Child,
 }
 
@@ -83,7 +85,7 @@ impl LocalClusterFixture {
         path
     }
 
-    /// The same with other objects after the cluster.
+    /// Writes a manifest with the cluster, followed by the given other objects.
     fn file_with(&self, spec: &str, objects: &str) -> PathBuf {
         let path = self.file(spec);
         let cluster = std::fs::read_to_string(&path).unwrap();
@@ -155,7 +157,7 @@ impl LocalClusterFixture {
         self.ok(&[&["up", "-d", "-f", file], more].concat())
     }
 
-    /// The same through standard input.
+    /// Runs `rocketctl up` and passes the manifest through standard input.
     fn up_from_stdin(&self, file: &Path) {
         let output = self
             .command(&["up", "-d", "-f", "-"])
@@ -283,7 +285,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     });
     assert_eq!(f.bodies("orders"), all);
 
-    // The same file changes nothing. Another file changes only what is different in it.
+    // Applying the same file changes nothing. Applying a modified file changes only what differs.
     let same = f.up(
         &f.file("{mode: multi-master, nameServer: {replicas: 1}}"),
         &[],
@@ -322,10 +324,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     assert!(f.ok(&["status"]).contains("demo: stopped"));
     let fewer = f.file("{mode: multi-master, broker: {groups: 2}}");
     let why = f.fails(1, &["up", "-f", fewer.to_str().unwrap()]);
-    assert!(
-        why.contains("broker-2 is there, and this file does not have it"),
-        "{why}"
-    );
+    assert!(why.contains("removes the group broker-2"), "{why}");
     f.up_from_stdin(
         &f.file("{mode: multi-master, nameServer: {replicas: 1}, broker: {groups: 3}}"),
     );
@@ -344,7 +343,8 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     );
 }
 
-/// The last of three groups has a topic that the others lack.
+/// Checks that a broker group is closed to producers before it is removed, and can be reopened. The
+/// last of three groups gets a topic that the others lack.
 fn a_group_is_closed_before_it_goes_and_opened_again(f: &LocalClusterFixture) {
     let last = f.pod("demo-broker-2-0")["address"].clone();
     let last = last.as_str().unwrap();
@@ -399,7 +399,7 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
     gets_sends("broker-1");
     assert_eq!(pid(&f.pod("demo-broker-0-0")), first);
 
-    // The same if the group is added while the cluster is stopped.
+    // A group that is added while the cluster is stopped gets the topics too.
     f.ok(&["down"]);
     up(3);
     gets_sends("broker-2");
@@ -464,7 +464,7 @@ fn a_group_shares_its_progress() {
     let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
 
-    // With -n, `status` is about the cluster of these name servers.
+    // With `-n`, `status` reports on the cluster of the given name servers.
     let name_server = f.pod("demo-namesrv-0")["address"].clone();
     let brokers = f.ok(&["status", "-n", name_server.as_str().unwrap()]);
     assert!(brokers.contains("CLUSTER  BROKER"), "{brokers}");
@@ -502,8 +502,8 @@ fn a_group_shares_its_progress() {
     );
 }
 
-/// Every family of commands once. `cargo test --test clients mqadmin-ours` compares the whole output
-/// with that of Apache's tool.
+/// Runs one command of each family. `cargo test --workspace --test clients mqadmin-ours` compares the complete
+/// output with that of Apache's tool.
 #[test]
 fn commands_of_mqadmin_work_on_a_local_cluster() {
     let f = LocalClusterFixture::new();
@@ -596,7 +596,8 @@ spec: {clusterRef: {name: demo}, publish: [invoices]}
 fn users_and_certificates_come_from_the_same_file() {
     let _permit = harness::group_permit_blocking();
     let f = LocalClusterFixture::new();
-    // The group has a leader at any time, while it gets users and certificates step by step.
+    // The group keeps a leader throughout, while users and certificates are introduced step by
+    // step.
     f.up(&f.file(&dledger("nameServer: {replicas: 1}", 3)), &[]);
     f.ok(&["send", "-t", "invoices", "-m", "before"]);
     let spec = &dledger(
@@ -619,7 +620,8 @@ fn users_and_certificates_come_from_the_same_file() {
         assert_eq!(mode & 0o777, 0o600, "{path}");
     }
 
-    // Commands for the local cluster need no options, also if they name its servers.
+    // Commands for the local cluster need no credential options, even if they name its servers
+    // explicitly.
     f.ok(&["send", "-t", "invoices", "-m", "after"]);
     assert_eq!(f.bodies("invoices"), ["after", "before"]);
     let leader = eventually_blocking("a leader", || {
@@ -629,7 +631,7 @@ fn users_and_certificates_come_from_the_same_file() {
     let config = f.ok(&["mqadmin", "getBrokerConfig", "-b", address]);
     assert!(config.contains("authenticationEnabled"), "{config}");
 
-    // Others need a user, and may do what the file says.
+    // Other clients need a user, and have the permissions that the file grants.
     let send = |user: &str, password: &str, topic: &str| {
         let mut command = f.command(&["send", "-t", topic, "-m", "x"]);
         command
@@ -656,7 +658,7 @@ fn users_and_certificates_come_from_the_same_file() {
     let unknown = f.fails(1, &["user", "delete", "nobody"]);
     assert!(unknown.contains("there is no user nobody"), "{unknown}");
 
-    // A file without the Secret that it names is refused before a server restarts.
+    // A file that refers to a missing Secret is rejected before any server restarts.
     let pids = || f.pods().iter().map(pid).collect::<Vec<_>>();
     let before = pids();
     let other = spec.replace("mode: Enforcing", "secretRef: {name: my-cert}");
@@ -675,7 +677,7 @@ fn users_and_certificates_come_from_the_same_file() {
     ];
     f.fails(1, &list);
 
-    // The next start uses the same passwords. A user who is no longer in the file is gone.
+    // The next start keeps the passwords, and deletes a user who is no longer in the file.
     f.ok(&["down"]);
     f.up(&f.file(spec), &[]);
     assert_eq!(secret("demo-rocketmq-admin/password"), admin);
@@ -759,7 +761,7 @@ fn one_loopback_address_is_enough() {
     assert_eq!(f.bodies("t").len(), 8);
 }
 
-/// The master's address and the lag of each slave, when the slaves have all messages.
+/// Waits until all slaves have caught up with their masters.
 fn slaves_caught_up(f: &LocalClusterFixture) {
     eventually_blocking("the slaves to have everything", || {
         let pods = f.pods();
@@ -928,7 +930,8 @@ fn failover_is_turned_on_promotes_a_slave_and_is_turned_off() {
     let first = settled_master(&f);
     send("elected");
 
-    // A killed process would be restarted at once, and might be elected again.
+    // Pause the master instead of killing it: a killed process would be restarted at once, and
+    // might be elected again.
     let master = pid(&f.pod(&first));
     kill_process(master, Signal::STOP).unwrap();
     let other = ["demo-broker-0-0", "demo-broker-0-1"]

@@ -17,17 +17,18 @@ use crate::plan::{
 use crate::prune::prune_from;
 use crate::{BackupError, BackupObjectDamage, BackupPruneSummary, BackupRepository};
 
-/// Number of parts of the log that are read and uploaded at once.
+/// The number of log parts that are read and uploaded concurrently.
 pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
-/// Interval in which a running process looks for objects that somebody has moved or deleted.
+/// The interval at which a long-running process checks for objects that were moved or deleted.
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
-/// How often a backup begins again because retention deleted a file that it was about to read.
+/// The maximum number of attempts at a backup. An attempt fails when retention deletes a file that
+/// it was about to read.
 const ATTEMPTS: usize = 10;
-/// This file is there while a broker uses the store.
+/// The file that exists while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
-/// After this time a member of a dledger group has noted again how far its log is synced and
+/// The time within which a member of a dledger group records again how far its log is synced and
 /// committed.
-const POSITION_IS_NEW: Duration = Duration::from_millis(1_500);
+const POSITION_REFRESH_DELAY: Duration = Duration::from_millis(1_500);
 
 /// The store of a broker, which may be running.
 #[derive(Debug)]
@@ -36,7 +37,7 @@ pub struct BackupSourceStore {
     commit_log_dir: Option<PathBuf>,
     /// The newest backup, with its name.
     last_backup: Option<(String, BackupManifest)>,
-    /// The last backup that contains what this process saved.
+    /// The name of the last backup that contains what this process saved.
     last_backup_by_this_process: Option<String>,
     /// When missing objects were last uploaded again.
     last_object_reupload_ms: i64,
@@ -47,34 +48,35 @@ pub struct BackupSourceStore {
 pub struct BackupCreateOutcome {
     /// Time of the newest backup.
     pub time_ms: i64,
-    /// Bytes that were uploaded. If nothing has changed since the last backup, no new one is made,
-    /// and these are only objects of it that were missing.
+    /// The number of bytes that were uploaded. If nothing has changed since the last backup, no new
+    /// backup is made, and this counts only the missing objects that were uploaded again.
     pub uploaded_bytes: u64,
     /// The saved part of the log.
     pub saved_phy_offsets: Range<u64>,
-    /// This part of the log was deleted by retention before it could be saved.
+    /// The range of the log that retention deleted before it could be saved.
     pub expired_unsaved_phy_offsets: Option<Range<u64>>,
-    /// The end of the store's log, if it is only a prefix of the saved one, as while the broker
-    /// copies it from another. Until it has more, nothing is saved.
+    /// The end of the store's log, if that log is only a prefix of the saved log. This happens
+    /// while the broker copies the log from another broker. Nothing is saved until the store has
+    /// caught up.
     pub lagging_store_end_phy_offset: Option<u64>,
 }
 
-/// What the store says about the log of the last backup.
+/// How the store's log relates to the log of the last backup.
 enum BackupLogContinuity {
-    /// The first so many parts are still the same.
-    With(usize),
-    /// Everything that was saved is deleted here.
-    Behind,
-    /// The store has only a beginning of what was saved. So it is being copied from another broker
-    /// of its group.
-    Before,
-    /// They have nothing in common.
-    Not,
+    /// The store continues the backup. The value is the number of leading parts that are unchanged.
+    Continues(usize),
+    /// Retention has deleted from the store everything that was saved.
+    SavedLogExpired,
+    /// The store has only a prefix of what was saved, so it is still copying the log from another
+    /// broker of its group.
+    StoreLags,
+    /// The two logs have no part in common.
+    Diverged,
 }
 
 impl BackupSourceStore {
-    /// `root` is `storePathRootDir`. `commit_log` is `storePathCommitLog` or
-    /// `storePathDLedgerCommitLog`, if it is set.
+    /// Describes the store in `root`, which is the broker's `storePathRootDir`. `commit_log` is its
+    /// `storePathCommitLog` or `storePathDLedgerCommitLog`, if that is set.
     pub fn new(root: PathBuf, commit_log: Option<PathBuf>) -> Self {
         Self {
             root,
@@ -88,21 +90,23 @@ impl BackupSourceStore {
     /// Makes a backup. Uploads only what no earlier backup has.
     pub async fn back_up(
         &mut self,
-        to: &BackupRepository,
+        repository: &BackupRepository,
         now_ms: i64,
     ) -> Result<BackupCreateOutcome, BackupError> {
         if self.last_backup_by_this_process.is_none() {
             // The user may have moved the backups of another log away.
             self.last_backup = None;
         }
-        let known = self.last_backup.as_ref().map(|(name, _)| name.as_str());
-        if let Some(newest) = to.manifests(known).await?.pop() {
-            let manifest = to.manifest(&newest).await?;
+
+        let known_name = self.last_backup.as_ref().map(|(name, _)| name.as_str());
+        if let Some(newest) = repository.manifests(known_name).await?.pop() {
+            let manifest = repository.manifest(&newest).await?;
             self.last_backup = Some((newest, manifest));
         }
+
         for _ in 0..ATTEMPTS {
-            if let Some(created) = self.attempt(to, now_ms).await? {
-                return Ok(created);
+            if let Some(outcome) = self.attempt(repository, now_ms).await? {
+                return Ok(outcome);
             }
         }
         Err(BackupError::Overtaken)
@@ -118,28 +122,30 @@ impl BackupSourceStore {
     /// Like [`crate::prune`], but only for backups that this store's log is known to continue.
     pub async fn prune(
         &self,
-        to: &BackupRepository,
+        repository: &BackupRepository,
         since_ms: i64,
         now_ms: i64,
     ) -> Result<BackupPruneSummary, BackupError> {
         match &self.last_backup {
             Some((_, last)) if self.wrote_newest() => {
-                prune_from(to, last.continuous_since, since_ms, now_ms).await
+                prune_from(repository, last.continuous_since, since_ms, now_ms).await
             }
             _ => Ok(BackupPruneSummary::default()),
         }
     }
 
-    /// Gives the newest backup a name. Until `keep_until`, no [`crate::prune`] deletes it.
+    /// Gives the newest backup a name, which protects it from [`crate::prune`] until `keep_until`.
     pub async fn name(
         &self,
-        to: &BackupRepository,
+        repository: &BackupRepository,
         name: &str,
         id: &str,
         keep_until: Option<i64>,
     ) -> Result<NamedBackup, BackupError> {
-        let none = || BackupError::None { url: to.url() };
-        let (manifest, last) = self.last_backup.as_ref().ok_or_else(none)?;
+        let no_backup = || BackupError::None {
+            url: repository.url(),
+        };
+        let (manifest, last) = self.last_backup.as_ref().ok_or_else(no_backup)?;
         let named = NamedBackup {
             manifest: manifest.clone(),
             time: last.time,
@@ -147,14 +153,14 @@ impl BackupSourceStore {
             requester_id: id.to_owned(),
             keep_until,
         };
-        to.put_named(name, &named).await?;
+        repository.put_named(name, &named).await?;
         Ok(named)
     }
 
-    /// Returns `None` if a log file was deleted meanwhile.
+    /// Makes one attempt at a backup. Returns `None` if a log file was deleted in the meantime.
     async fn attempt(
         &mut self,
-        to: &BackupRepository,
+        repository: &BackupRepository,
         now_ms: i64,
     ) -> Result<Option<BackupCreateOutcome>, BackupError> {
         let root = self.root.clone();
@@ -162,15 +168,16 @@ impl BackupSourceStore {
         // The log is read after the offsets, so that it contains what they point to.
         let (log, files, extent) = blocking(move || {
             let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
-            let (files, extent) = state(&root, &log)?;
+            let (files, extent) = read_store_state(&root, &log)?;
             Ok::<_, BackupError>((log, files, extent))
         })
         .await?;
-        let none = BackupManifest::default();
+
+        let empty_manifest = BackupManifest::default();
         let last = self
             .last_backup
             .as_ref()
-            .map_or(&none, |(_, manifest)| manifest);
+            .map_or(&empty_manifest, |(_, manifest)| manifest);
         let mut next = BackupManifest {
             version: VERSION,
             dledger: log.is_dledger(),
@@ -178,17 +185,12 @@ impl BackupSourceStore {
             time: now_ms.max(last.time + 1),
             ..BackupManifest::default()
         };
-        let compared = if is_before(to, &log, &extent, last).await? {
-            BackupLogContinuity::Before
-        } else {
-            let log = log.clone();
-            let extent = extent.clone();
-            let last = last.clone();
-            blocking(move || check_continuity(&log, &extent, &last)).await?
-        };
-        let (keep, missed_range) = match compared {
-            BackupLogContinuity::With(keep) => (keep, None),
-            BackupLogContinuity::Before => {
+
+        // Decide how much of the last backup's log is still valid.
+        let continuity = compare_logs(repository, &log, &extent, last).await?;
+        let (valid_part_count, missed_range) = match continuity {
+            BackupLogContinuity::Continues(part_count) => (part_count, None),
+            BackupLogContinuity::StoreLags => {
                 self.last_backup_by_this_process = None;
                 return Ok(Some(BackupCreateOutcome {
                     time_ms: last.time,
@@ -198,146 +200,226 @@ impl BackupSourceStore {
                     lagging_store_end_phy_offset: Some(extent.range.end),
                 }));
             }
-            BackupLogContinuity::Behind
-                if self.wrote_newest() || !to.has_conflict(last).await? =>
+            BackupLogContinuity::SavedLogExpired
+                if self.wrote_newest() || !repository.has_conflict(last).await? =>
             {
-                (
-                    0,
-                    Some(last.end_phy_offset..extent.range.start).filter(|r| !r.is_empty()),
-                )
+                let gap = last.end_phy_offset..extent.range.start;
+                (0, (!gap.is_empty()).then_some(gap))
             }
-            BackupLogContinuity::Not if has_same_start(to, &log, &extent, last).await? => (0, None),
-            BackupLogContinuity::Behind | BackupLogContinuity::Not => {
+            BackupLogContinuity::Diverged
+                if has_same_start(repository, &log, &extent, last).await? =>
+            {
+                (0, None)
+            }
+            BackupLogContinuity::SavedLogExpired | BackupLogContinuity::Diverged => {
                 self.last_backup_by_this_process = None;
-                to.mark_conflict(last).await?;
+                repository.mark_conflict(last).await?;
                 return Err(BackupError::OtherLog {
-                    url: to.url(),
+                    url: repository.url(),
                     path: self.root.clone(),
                 });
             }
         };
-        next.continuous_since = if keep < last.log.len() {
+        next.continuous_since = if valid_part_count < last.log.len() {
             next.time
         } else {
             last.continuous_since
         };
-        let checks_objects = self.last_backup_by_this_process.is_none()
+
+        // Upload the small files that have changed or are missing from the repository.
+        let is_object_check_due = self.last_backup_by_this_process.is_none()
             || now_ms.abs_diff(self.last_object_reupload_ms) >= CHECK_INTERVAL_MS;
-        let missing = if checks_objects {
-            missing(to, last).await?
+        let missing_objects = if is_object_check_due {
+            find_missing_objects(repository, last).await?
         } else {
             BTreeSet::new()
         };
-        let mut uploaded = 0;
-        for (path, bytes) in files {
-            let object = match last.files.get(&path) {
-                Some(known) if known.matches_content(&bytes) => known.clone(),
-                _ => BackupObjectDescriptor::of(next.time, &bytes),
-            };
-            let name = object_name(object.backup_time_ms, &path);
-            if object.backup_time_ms == next.time || missing.contains(&name) {
-                uploaded += object.length;
-                to.put(&name, bytes).await?;
-            }
-            next.files.insert(path, object);
-        }
-        let saved = &last.log[..keep];
-        let deleted = saved.partition_point(|part| part.range().end <= extent.range.start);
-        let saved = &saved[deleted..];
+        let mut uploaded_bytes =
+            upload_files(repository, files, last, &missing_objects, &mut next).await?;
+
+        // Reuse the saved parts that the store still has, and replace those that are missing.
         let size = extent.segment_size;
         let range = &extent.range;
-        let (keep, new) = new_parts(saved, range.start, range.end, size, MAX_PART);
-        next.log = saved[..keep].to_vec();
-        for part in &mut next.log {
-            let name = part.name();
-            if !missing.contains(&name) {
-                continue;
-            }
-            let log = log.clone();
-            let range = part.range();
-            let Some(bytes) = blocking(move || log.read(size, range)).await? else {
-                return Ok(None);
-            };
-            if !part.object.matches_content(&bytes) {
-                if !next.dledger {
-                    return Err(to.damaged(&name, BackupObjectDamage::Irreplaceable));
-                }
-                // It was saved before a restore, which has changed its headers.
-                part.object = BackupObjectDescriptor::of(next.time, &bytes);
-            }
-            uploaded += part.object.length;
-            to.put(&part.name(), bytes).await?;
-        }
-        if checks_objects {
-            self.last_object_reupload_ms = now_ms;
-        }
-        let mut advance = to.track(new.iter().map(|range| range.end - range.start).sum());
-        let parts = futures::stream::iter(new)
-            .map(|range| upload(to, &log, size, range, next.time))
-            .buffered(CONCURRENT_TRANSFERS)
-            .map_ok(|part| part.inspect(|part| advance(part.object.length)));
-        let Some(parts) = parts
-            .try_collect::<Vec<Option<BackupCommitLogPart>>>()
-            .await?
-            .into_iter()
-            .collect()
+        let valid_parts = &last.log[..valid_part_count];
+        let expired_count = valid_parts.partition_point(|part| part.range().end <= range.start);
+        let live_parts = &valid_parts[expired_count..];
+        let (reused_count, new_ranges) =
+            new_parts(live_parts, range.start, range.end, size, MAX_PART);
+        next.log = live_parts[..reused_count].to_vec();
+        let Some(reuploaded_bytes) =
+            reupload_missing_parts(repository, &log, size, &missing_objects, &mut next).await?
         else {
             return Ok(None);
         };
-        let parts: Vec<BackupCommitLogPart> = parts;
-        uploaded += parts.iter().map(|part| part.object.length).sum::<u64>();
+        uploaded_bytes += reuploaded_bytes;
+        if is_object_check_due {
+            self.last_object_reupload_ms = now_ms;
+        }
+
+        // Upload the rest of the log.
+        let Some(parts) = upload_parts(repository, &log, size, new_ranges, next.time).await? else {
+            return Ok(None);
+        };
+        uploaded_bytes += parts.iter().map(|part| part.object.length).sum::<u64>();
         next.log.extend(parts);
         next.segment_size = size;
         next.end_phy_offset = next.log.last().map_or(range.start, |part| part.range().end);
-        let end = tail(next.start(), next.end_phy_offset, size);
-        let Some(end) = blocking(move || log.read(size.max(1), end)).await? else {
+
+        // The next backup uses the checksum of the tail to recognize this log.
+        let tail_range = tail(next.start(), next.end_phy_offset, size);
+        let Some(tail_bytes) = blocking(move || log.read(size.max(1), tail_range)).await? else {
             return Ok(None);
         };
-        next.tail_checksum = checksum(&normalized(&end, next.dledger));
-        let same = BackupManifest {
-            time: last.time,
-            ..next.clone()
-        };
-        let created = |manifest: &BackupManifest, uploaded_bytes| BackupCreateOutcome {
+        next.tail_checksum = checksum(&normalized(&tail_bytes, next.dledger));
+
+        let outcome_of = |manifest: &BackupManifest, uploaded_bytes| BackupCreateOutcome {
             time_ms: manifest.time,
             uploaded_bytes,
             saved_phy_offsets: manifest.start()..manifest.end_phy_offset,
             expired_unsaved_phy_offsets: missed_range,
             lagging_store_end_phy_offset: None,
         };
-        if same == *last {
-            let created = created(last, uploaded);
+
+        // If only the time differs, the last backup remains the newest.
+        let next_at_last_time = BackupManifest {
+            time: last.time,
+            ..next.clone()
+        };
+        if next_at_last_time == *last {
+            let outcome = outcome_of(last, uploaded_bytes);
             self.last_backup_by_this_process =
                 self.last_backup.as_ref().map(|(name, _)| name.clone());
-            return Ok(Some(created));
+            return Ok(Some(outcome));
         }
+
+        // The manifest is written last, so that the backup is either complete or does not exist.
         let (name, bytes) = next.encode().map_err(BackupError::Encode)?;
-        uploaded += bytes.len() as u64;
-        to.put(&name, bytes).await?;
-        let created = created(&next, uploaded);
+        uploaded_bytes += bytes.len() as u64;
+        repository.put(&name, bytes).await?;
+
+        let outcome = outcome_of(&next, uploaded_bytes);
         self.last_backup_by_this_process = Some(name.clone());
         self.last_backup = Some((name, next));
-        Ok(Some(created))
+        Ok(Some(outcome))
     }
 }
 
-/// The objects of a backup that somebody has deleted, by their names.
-async fn missing(
-    to: &BackupRepository,
+/// Adds the small files to `next`, and uploads those that have changed since `last` or are among
+/// `missing_objects`. Returns the number of uploaded bytes.
+async fn upload_files(
+    repository: &BackupRepository,
+    files: BTreeMap<String, Vec<u8>>,
+    last: &BackupManifest,
+    missing_objects: &BTreeSet<String>,
+    next: &mut BackupManifest,
+) -> Result<u64, BackupError> {
+    let mut uploaded_bytes = 0;
+    for (path, bytes) in files {
+        let object = match last.files.get(&path) {
+            Some(saved_object) if saved_object.matches_content(&bytes) => saved_object.clone(),
+            _ => BackupObjectDescriptor::of(next.time, &bytes),
+        };
+
+        let name = object_name(object.backup_time_ms, &path);
+        if object.backup_time_ms == next.time || missing_objects.contains(&name) {
+            uploaded_bytes += object.length;
+            repository.put(&name, bytes).await?;
+        }
+        next.files.insert(path, object);
+    }
+    Ok(uploaded_bytes)
+}
+
+/// Uploads again the log parts of `next` that are among `missing_objects`.
+///
+/// Returns the number of uploaded bytes, or `None` if a log file was deleted in the meantime.
+async fn reupload_missing_parts(
+    repository: &BackupRepository,
+    log: &ReadOnlyCommitLog,
+    segment_size: u64,
+    missing_objects: &BTreeSet<String>,
+    next: &mut BackupManifest,
+) -> Result<Option<u64>, BackupError> {
+    let mut uploaded_bytes = 0;
+    for part in &mut next.log {
+        let name = part.name();
+        if !missing_objects.contains(&name) {
+            continue;
+        }
+
+        let log = log.clone();
+        let range = part.range();
+        let Some(bytes) = blocking(move || log.read(segment_size, range)).await? else {
+            return Ok(None);
+        };
+        if !part.object.matches_content(&bytes) {
+            if !next.dledger {
+                return Err(repository.damaged(&name, BackupObjectDamage::Irreplaceable));
+            }
+            // The part was saved before a restore, which has changed its headers.
+            part.object = BackupObjectDescriptor::of(next.time, &bytes);
+        }
+
+        uploaded_bytes += part.object.length;
+        repository.put(&part.name(), bytes).await?;
+    }
+    Ok(Some(uploaded_bytes))
+}
+
+/// Uploads each of these ranges of the log as a part, and reports the progress. Returns `None` if a
+/// log file was deleted in the meantime.
+async fn upload_parts(
+    repository: &BackupRepository,
+    log: &ReadOnlyCommitLog,
+    segment_size: u64,
+    ranges: Vec<Range<u64>>,
+    time: i64,
+) -> Result<Option<Vec<BackupCommitLogPart>>, BackupError> {
+    let mut advance = repository.track(ranges.iter().map(|range| range.end - range.start).sum());
+    let uploads = futures::stream::iter(ranges)
+        .map(|range| upload(repository, log, segment_size, range, time))
+        .buffered(CONCURRENT_TRANSFERS)
+        .map_ok(|part| part.inspect(|part| advance(part.object.length)));
+    let parts = uploads
+        .try_collect::<Vec<Option<BackupCommitLogPart>>>()
+        .await?;
+    Ok(parts.into_iter().collect())
+}
+
+/// Returns the names of the objects of a backup that are no longer in the repository.
+async fn find_missing_objects(
+    repository: &BackupRepository,
     last: &BackupManifest,
 ) -> Result<BTreeSet<String>, BackupError> {
     let mut missing: BTreeSet<String> = last.objects().map(|(name, _)| name).collect();
     if !missing.is_empty() {
-        for name in to.list("objects", None).await? {
+        for name in repository.list("objects", None).await? {
             missing.remove(&name);
         }
     }
     Ok(missing)
 }
 
+/// Determines how the store's log relates to the log of the last backup.
+async fn compare_logs(
+    repository: &BackupRepository,
+    log: &ReadOnlyCommitLog,
+    extent: &DurableCommitLogRange,
+    last: &BackupManifest,
+) -> Result<BackupLogContinuity, BackupError> {
+    if is_prefix_of_backup(repository, log, extent, last).await? {
+        return Ok(BackupLogContinuity::StoreLags);
+    }
+
+    let log = log.clone();
+    let extent = extent.clone();
+    let last = last.clone();
+    blocking(move || check_continuity(&log, &extent, &last)).await
+}
+
 /// Whether the log ends earlier than that of the last backup, and is the same up to there.
-async fn is_before(
-    to: &BackupRepository,
+async fn is_prefix_of_backup(
+    repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
     extent: &DurableCommitLogRange,
     last: &BackupManifest,
@@ -347,6 +429,7 @@ async fn is_before(
     if end >= last.end_phy_offset || extent.range.is_empty() {
         return Ok(end < last.end_phy_offset);
     }
+
     let Some(part) = last
         .log
         .iter()
@@ -357,37 +440,45 @@ async fn is_before(
     if extent.segment_size != size {
         return Ok(false);
     }
-    let here = tail(extent.range.start.max(part.start_phy_offset), end, size);
-    let within = here.start - part.start_phy_offset..here.end - part.start_phy_offset;
-    let saved = to.get_range(&part.name(), within).await?;
+
+    // Compare the last bytes of the store's log with the same range of the backup.
+    let store_range = tail(extent.range.start.max(part.start_phy_offset), end, size);
+    let object_range =
+        store_range.start - part.start_phy_offset..store_range.end - part.start_phy_offset;
+    let saved_bytes = repository.get_range(&part.name(), object_range).await?;
     let log = log.clone();
-    let bytes = blocking(move || log.read(size, here)).await?;
+    let bytes = blocking(move || log.read(size, store_range)).await?;
     Ok(bytes.map(|bytes| normalized(&bytes, last.dledger))
-        == Some(normalized(&saved, last.dledger)))
+        == Some(normalized(&saved_bytes, last.dledger)))
 }
 
-/// Whether the log begins like that of the last backup, so that it was only truncated within its
-/// first part. That never happens to what is saved of a Raft log.
+/// Whether the log begins like that of the last backup, which means that it was only truncated
+/// within its first part. The saved part of a Raft log is never truncated.
 async fn has_same_start(
-    to: &BackupRepository,
+    repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
     extent: &DurableCommitLogRange,
     last: &BackupManifest,
 ) -> Result<bool, BackupError> {
     let size = last.segment_size;
-    let first = last
+    if last.dledger || extent.segment_size != size {
+        return Ok(false);
+    }
+
+    let first_common_part = last
         .log
         .iter()
         .find(|part| extent.range.contains(&part.start_phy_offset));
-    let Some(part) = first.filter(|_| !last.dledger && extent.segment_size == size) else {
+    let Some(part) = first_common_part else {
         return Ok(false);
     };
+
     let length = RECORD_HEADER_BYTES.min(part.object.length);
-    let saved = to.get_range(&part.name(), 0..length).await?;
+    let saved_bytes = repository.get_range(&part.name(), 0..length).await?;
     let log = log.clone();
     let head = part.start_phy_offset..part.start_phy_offset + length;
     let bytes = blocking(move || log.read(size, head)).await?;
-    Ok(bytes.is_some_and(|bytes| saved == bytes))
+    Ok(bytes.is_some_and(|bytes| saved_bytes == bytes))
 }
 
 /// Compares the log of the last backup with the store.
@@ -397,55 +488,63 @@ fn check_continuity(
     last: &BackupManifest,
 ) -> Result<BackupLogContinuity, BackupError> {
     if last.log.is_empty() {
-        return Ok(BackupLogContinuity::With(0));
+        return Ok(BackupLogContinuity::Continues(0));
     }
     let size = last.segment_size;
     if extent.segment_size != size {
-        return Ok(BackupLogContinuity::Not);
+        return Ok(BackupLogContinuity::Diverged);
     }
+
+    // Usually the store still has the tail of the saved log.
     match log.read(size, tail(last.start(), last.end_phy_offset, size))? {
         Some(bytes) if checksum(&normalized(&bytes, last.dledger)) == last.tail_checksum => {
-            return Ok(BackupLogContinuity::With(last.log.len()));
+            return Ok(BackupLogContinuity::Continues(last.log.len()));
         }
         None if extent.range.start >= last.end_phy_offset => {
-            return Ok(BackupLogContinuity::Behind);
+            return Ok(BackupLogContinuity::SavedLogExpired);
         }
         _ => {}
     }
-    // The end of the log was cut off, for example on a slave whose master did not have it.
-    for (at, part) in last.log.iter().enumerate().rev() {
+
+    // The log was truncated, for example on a slave whose master did not have its end. Find the
+    // last part that is unchanged.
+    for (index, part) in last.log.iter().enumerate().rev() {
         match log.read(size, part.range())? {
             Some(bytes) if part.object.matches_content(&bytes) => {
-                return Ok(BackupLogContinuity::With(at + 1));
+                return Ok(BackupLogContinuity::Continues(index + 1));
             }
             Some(_) => {}
             None => break,
         }
     }
-    Ok(BackupLogContinuity::Not)
+    Ok(BackupLogContinuity::Diverged)
 }
 
-/// Reads all small files, and how much of the log can be saved.
-fn state(
+/// Reads all small files, and then the range of the log that can be saved.
+fn read_store_state(
     root: &Path,
     log: &ReadOnlyCommitLog,
 ) -> Result<(BTreeMap<String, Vec<u8>>, DurableCommitLogRange), BackupError> {
     let mut files = BTreeMap::new();
     add_files(root, &mut files)?;
-    // The broker, too, starts with the `.bak` if the file is missing, empty or damaged.
+
+    // Like the broker, fall back to the `.bak` file if the users file is missing, empty or damaged.
     let path = root.join(USERS_FILE);
     let previous = read(&path.with_extension("json.bak"))?;
     let mut versions = Vec::from_iter(files.remove(USERS_FILE).into_iter().chain(previous));
     versions.retain(|text| !text.trim_ascii().is_empty());
     if !versions.is_empty() {
-        let users = versions.into_iter().find_map(without_logged_passwords);
-        let users = users.ok_or(BackupError::DamagedUsers { path })?;
+        let users = versions
+            .into_iter()
+            .find_map(without_logged_passwords)
+            .ok_or(BackupError::DamagedUsers { path })?;
         files.insert(USERS_FILE.to_owned(), users);
     }
-    // A member says once a second how far its log can be saved. The log must contain what the
-    // files count as done.
+
+    // A dledger member records once a second how far its log can be saved. Wait for the next
+    // record, because the log must contain everything that the files refer to.
     if log.is_dledger() && root.join(IN_USE_FILE).exists() {
-        std::thread::sleep(POSITION_IS_NEW);
+        std::thread::sleep(POSITION_REFRESH_DELAY);
     }
     Ok((files, log.extent()?))
 }
@@ -453,38 +552,53 @@ fn state(
 /// Adds the content of all small files, by their path in the store's directory.
 fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), BackupError> {
     for directory in STATE_DIRS {
-        let path = root.join(directory);
-        let entries = match fs::read_dir(&path) {
-            Ok(entries) => entries,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(BackupError::io("list", path)(e)),
-        };
-        let mut names: Vec<String> = entries
-            .map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default()))
-            .collect::<io::Result<_>>()
-            .map_err(BackupError::io("list", &path))?;
-        // The progress of the timers must not be newer than their index. Its file is called
-        // `newest`.
-        names.sort_unstable_by_key(|name| name != "newest");
-        // `.bak` is the last content of a file, `.tmp` an unfinished one, and `synced` the progress
-        // for a power cut.
-        names.retain(|name| !name.ends_with(".bak") && !name.ends_with(".tmp") && name != "synced");
-        for name in names.iter().filter(|name| !name.is_empty()) {
-            let path = path.join(name);
-            // The newest progress may count messages as delivered that are not on disk yet.
-            let synced = match name.as_str() {
-                "newest" => {
-                    let file = path.with_file_name("synced");
-                    store::synced_timer_progress(&file).map_err(BackupError::io("read", &file))?
-                }
-                _ => None,
+        let directory_path = root.join(directory);
+        for name in list_files_to_save(&directory_path)? {
+            let path = directory_path.join(&name);
+
+            // The newest timer progress may count messages as delivered that are not on disk yet, so
+            // the synced progress is saved in its place.
+            let synced_progress = if name == "newest" {
+                let file = path.with_file_name("synced");
+                store::synced_timer_progress(&file).map_err(BackupError::io("read", &file))?
+            } else {
+                None
             };
-            if let Some(bytes) = read(&path)?.map(|bytes| synced.unwrap_or(bytes)) {
-                files.insert(format!("{directory}/{name}"), bytes);
+
+            if let Some(bytes) = read(&path)? {
+                files.insert(
+                    format!("{directory}/{name}"),
+                    synced_progress.unwrap_or(bytes),
+                );
             }
         }
     }
     Ok(())
+}
+
+/// Returns the names of the files in a state directory that belong in a backup, in the order in
+/// which they must be read. A directory that does not exist has none.
+fn list_files_to_save(directory: &Path) -> Result<Vec<String>, BackupError> {
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(e) => return Err(BackupError::io("list", directory)(e)),
+    };
+    let mut names: Vec<String> = entries
+        .map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default()))
+        .collect::<io::Result<_>>()
+        .map_err(BackupError::io("list", directory))?;
+
+    // The timer progress, in the file `newest`, comes first: it must not be newer than the timer
+    // index.
+    names.sort_unstable_by_key(|name| name != "newest");
+
+    // A `.bak` file is the previous version of a file, a `.tmp` file is unfinished, and `synced` is
+    // the timer progress that is used after a power failure.
+    names.retain(|name| {
+        !name.is_empty() && !name.ends_with(".bak") && !name.ends_with(".tmp") && name != "synced"
+    });
+    Ok(names)
 }
 
 /// Reads a file. Returns `None` if the broker deleted it meanwhile, or if it is a directory.
@@ -506,14 +620,14 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
 /// Runs work that reads files on a thread that may wait for the disk.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
+        Ok(result) => result,
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }
 
 /// Uploads a part of the log. Returns `None` if its file was deleted.
 async fn upload(
-    to: &BackupRepository,
+    repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
     segment_size: u64,
     range: Range<u64>,
@@ -528,10 +642,11 @@ async fn upload(
     let Some((object, bytes)) = read.await? else {
         return Ok(None);
     };
+
     let part = BackupCommitLogPart {
         start_phy_offset,
         object,
     };
-    to.put(&part.name(), bytes).await?;
+    repository.put(&part.name(), bytes).await?;
     Ok(Some(part))
 }

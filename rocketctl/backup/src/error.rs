@@ -1,11 +1,11 @@
 use std::io;
 use std::path::PathBuf;
 
-/// Every message says what to do, or names the object or file.
+/// Why a backup operation failed. Every message says what to do, or names the object or file.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error(
-        "{url} is not a directory, and not an address like s3://bucket/directory or file:///directory"
+        "{url} is neither a directory nor an address like s3://bucket/directory or file:///directory"
     )]
     Url { url: String },
     #[error("{url}: {text}")]
@@ -19,7 +19,7 @@ pub enum BackupError {
     #[error("a newer version has written the backups in {url}: use that version")]
     NewerVersion { url: String },
     #[error(
-        "a build before 0.1.0 has written the backups in {url}, and no release reads them: choose another directory"
+        "a build before 0.1.0 has written the backups in {url}, and no release can read them: choose another directory"
     )]
     UnreleasedVersion { url: String },
     #[error(
@@ -27,7 +27,7 @@ pub enum BackupError {
     )]
     OtherLog { url: String, path: PathBuf },
     #[error(
-        "{one} and {other} are backups of one broker group, but of different logs: move the one away that you do not want"
+        "{one} and {other} are backups of one broker group, but of different logs: move away the one that you do not want"
     )]
     AmbiguousLogs { one: String, other: String },
     #[error(
@@ -77,7 +77,7 @@ pub enum BackupObjectDamage {
 }
 
 impl BackupError {
-    /// Whether the object store has answered, and has no backup of the requested time or name.
+    /// Whether the object store has responded, but has no backup with the requested time or name.
     pub fn is_absence(&self) -> bool {
         matches!(
             self,

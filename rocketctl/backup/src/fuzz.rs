@@ -1,16 +1,18 @@
-//! Reads random bytes as a manifest. The fuzzer in `tests/fuzz/` calls this function without limit,
-//! the test below a limited number of times.
+//! Decodes random bytes as a manifest. The fuzzer in `tests/fuzz/` calls [`manifest`] indefinitely,
+//! and the test below calls it a limited number of times.
 
 use crate::manifest::{BackupManifest, NamedBackup, checksum};
 use crate::plan;
 
-/// A manifest with the right checksum is refused, or a backup can continue it and write it again.
+/// Checks that a manifest with a correct checksum is either rejected, or can be continued by a
+/// backup and encoded again.
 pub fn manifest(bytes: &[u8]) {
     let _ = serde_json::from_slice::<NamedBackup>(bytes);
     let name = format!("backups/1-{}", checksum(bytes));
     let Ok(manifest) = BackupManifest::decode(&name, bytes) else {
         return;
     };
+
     let start = manifest.start();
     let size = manifest.segment_size;
     let total: u64 = manifest.objects().map(|(_, object)| object.length).sum();
@@ -20,6 +22,7 @@ pub fn manifest(bytes: &[u8]) {
     let end = saved_end.min(1 << 12) + 1;
     let parts = plan::new_parts(&manifest.log, start, end, size, plan::MAX_PART);
     std::hint::black_box((total, tail, parts));
+
     let (name, written) = manifest.encode().unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(BackupManifest::decode(&name, &written), Ok(manifest));
 }

@@ -9,15 +9,16 @@
 //! - `backups/<time>-<checksum>`: the [`BackupManifest`], which lists all objects that belong to
 //!   the backup made at this time
 //! - `named/<name>`: a [`NamedBackup`], which keeps one backup longer than others
-//! - `conflicts/<time>`: empty; a store with another log was refused after the backup of this time
-//! - `notes/<name>`: what other programs remember about the directory, such as the last restore
-//!   drill
+//! - `conflicts/<time>`: an empty marker, which records that a store with a different log was
+//!   rejected after the backup of this time
+//! - `notes/<name>`: data that other programs keep about the directory, such as the result of the
+//!   last restore drill
 //!
-//! The manifest is written last, so a backup is either whole or does not exist. A later backup uses
-//! the objects of the earlier ones again and adds what is new. Times are milliseconds since 1970
-//! with 15 digits.
+//! The manifest is written last, so a backup is either complete or does not exist. A later backup
+//! reuses the objects of earlier ones and adds what is new. Times are milliseconds since 1970,
+//! padded to 15 digits.
 //!
-//! [`plan`] decides, as plain functions; `create`, `restore` and `prune` do the I/O.
+//! [`plan`] makes the decisions, in pure functions. `create`, `restore` and `prune` do the I/O.
 
 mod create;
 mod error;

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 pub(crate) const STATE_DIRS: [&str; 2] = ["config", "timers"];
 pub(crate) const USERS_FILE: &str = "config/users.json";
 
-/// The format of manifests. A reader refuses all others.
+/// The format version of manifests. A reader rejects all other versions.
 pub(crate) const VERSION: u32 = 4;
 
 /// Why a manifest cannot be used.
@@ -17,11 +17,11 @@ pub(crate) const VERSION: u32 = 4;
 pub(crate) enum InvalidManifest {
     Damaged,
     NewerVersion,
-    /// A build before the first release wrote it.
+    /// The manifest was written by a build before the first release.
     UnreleasedVersion,
 }
 
-/// What belongs to one backup, as JSON.
+/// The list of everything that belongs to one backup. It is stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupManifest {
@@ -29,8 +29,8 @@ pub struct BackupManifest {
     /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The
     /// files in `files` were read after this time, and the log after them.
     pub time: i64,
-    /// When the log last had a gap or was truncated, or 0. Earlier backups have messages that it
-    /// lacks, so they are pruned only on request.
+    /// When the log last had a gap or was truncated, or 0 if never. Backups before this time have
+    /// messages that the current log lacks, so they are pruned only on request.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub continuous_since: i64,
     /// The log is that of a dledger group.
@@ -38,14 +38,14 @@ pub struct BackupManifest {
     pub dledger: bool,
     /// Size in bytes of each file of the CommitLog, or 0 if there was none.
     pub segment_size: u64,
-    /// Position in the CommitLog behind the last message.
+    /// The CommitLog position just past the last message.
     #[serde(rename = "end")]
     pub end_phy_offset: u64,
-    /// Checksum of the last bytes of the log, see [`crate::plan::tail`], without the terms of a
-    /// Raft log. Shows whether a log is the continuation of this one.
+    /// The checksum of the last bytes of the log (see [`crate::plan::tail`]), without the terms of
+    /// a Raft log. It shows whether a store's log continues the saved log.
     #[serde(rename = "tail")]
     pub tail_checksum: String,
-    /// The CommitLog, in order and without gaps. No part is in two files.
+    /// The parts of the CommitLog, in order and without gaps. No part spans two files.
     pub log: Vec<BackupCommitLogPart>,
     /// The other files, by their path in the store's directory.
     pub files: BTreeMap<String, BackupObjectDescriptor>,
@@ -64,19 +64,21 @@ pub struct NamedBackup {
     pub(crate) manifest: String,
     /// When the backup began, in milliseconds since 1970.
     pub time: i64,
-    /// The sum of all its objects, which other backups use as well.
+    /// The total size of the backup's objects, including those that it shares with other backups.
     pub bytes: u64,
-    /// Who asked for it. If somebody else uses the name again, the backup is another one.
+    /// Identifies who requested the backup. If another requester reuses the name, it refers to a
+    /// different backup.
     #[serde(rename = "id")]
     pub requester_id: String,
-    /// Until this time the backup is kept, in milliseconds since 1970. `None`: for ever.
+    /// The time until which the backup is kept, in milliseconds since 1970. `None` keeps it
+    /// forever.
     pub keep_until: Option<i64>,
 }
 
 /// A part of the CommitLog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupCommitLogPart {
-    /// Position of its first byte.
+    /// The CommitLog position of the part's first byte.
     #[serde(rename = "from")]
     pub start_phy_offset: u64,
     #[serde(flatten)]
@@ -85,7 +87,7 @@ pub struct BackupCommitLogPart {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupObjectDescriptor {
-    /// The time of the backup that uploaded it.
+    /// The time of the backup that uploaded the object.
     #[serde(rename = "since")]
     pub backup_time_ms: i64,
     pub length: u64,
@@ -101,7 +103,7 @@ impl BackupObjectDescriptor {
         }
     }
 
-    /// Whether it has this content.
+    /// Whether `bytes` has the length and checksum of this object.
     pub(crate) fn matches_content(&self, bytes: &[u8]) -> bool {
         self.length == bytes.len() as u64 && self.sha256 == checksum(bytes)
     }
@@ -120,7 +122,7 @@ impl BackupCommitLogPart {
     }
 }
 
-/// Whether this is the name of one entry of a directory.
+/// Whether `name` is a plain file name, which cannot refer to anything outside its directory.
 pub(crate) fn is_file_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
 }
@@ -150,46 +152,56 @@ impl BackupManifest {
         log.chain(files.map(|(path, object)| (object_name(object.backup_time_ms, path), object)))
     }
 
-    /// Returns the name and the content of the object.
+    /// Returns the name and the content of the object that stores this manifest.
     pub(crate) fn encode(&self) -> serde_json::Result<(String, Vec<u8>)> {
         let bytes = serde_json::to_vec(self)?;
         let name = format!("backups/{:015}-{}", self.time, checksum(&bytes));
         Ok((name, bytes))
     }
 
+    /// Decodes the manifest that is stored in the object `name`.
+    ///
     /// # Errors
     ///
-    /// If the content does not belong to this name, has another format, or names a file that no
-    /// backup has.
+    /// Fails if the content does not match the checksum in `name`, has another format version, or
+    /// lists a file that a backup cannot contain.
     pub(crate) fn decode(name: &str, bytes: &[u8]) -> Result<Self, InvalidManifest> {
         #[derive(Deserialize)]
-        struct BackupManifestVersionHeader {
+        struct VersionHeader {
             version: u32,
         }
+
         if name
             .rsplit_once('-')
             .is_none_or(|(_, sum)| sum != checksum(bytes))
         {
             return Err(InvalidManifest::Damaged);
         }
+
+        // Read the version alone first, because other versions may have different fields.
         match serde_json::from_slice(bytes).map_err(|_| InvalidManifest::Damaged)? {
-            BackupManifestVersionHeader { version: VERSION } => {}
-            BackupManifestVersionHeader { version: ..VERSION } => {
+            VersionHeader { version: VERSION } => {}
+            VersionHeader { version: ..VERSION } => {
                 return Err(InvalidManifest::UnreleasedVersion);
             }
-            BackupManifestVersionHeader { .. } => return Err(InvalidManifest::NewerVersion),
+            VersionHeader { .. } => return Err(InvalidManifest::NewerVersion),
         }
+
         serde_json::from_slice(bytes)
             .ok()
-            .filter(|manifest: &Self| {
-                (manifest.segment_size > 0 || manifest.log.is_empty())
-                    && manifest.has_possible_sizes()
-                    && manifest
-                        .log
-                        .is_sorted_by(|a, b| a.range().end <= b.start_phy_offset)
-                    && manifest.files.keys().all(|path| Self::may_have(path))
-            })
+            .filter(Self::is_consistent)
             .ok_or(InvalidManifest::Damaged)
+    }
+
+    /// Whether the sizes, the order of the log parts and the file paths are ones that a backup can have.
+    fn is_consistent(&self) -> bool {
+        // The sizes are checked before the order, because `range` adds them.
+        (self.segment_size > 0 || self.log.is_empty())
+            && self.has_possible_sizes()
+            && self
+                .log
+                .is_sorted_by(|a, b| a.range().end <= b.start_phy_offset)
+            && self.files.keys().all(|path| Self::may_have(path))
     }
 
     /// Whether positions and lengths can be added without overflow.
@@ -202,7 +214,8 @@ impl BackupManifest {
             .all(|bytes| i64::try_from(bytes).is_ok())
     }
 
-    /// Whether a backup can have a file with this path. A restore writes it below its target.
+    /// Whether a backup may contain a file with this path. This keeps a restore from writing
+    /// outside its target directory.
     fn may_have(path: &str) -> bool {
         path.split_once('/')
             .is_some_and(|(directory, name)| STATE_DIRS.contains(&directory) && is_file_name(name))

@@ -19,7 +19,7 @@ use crate::{BackupError, BackupObjectDamage};
 const NAMED: &str = "named";
 /// Directory of the objects with the content of a store.
 const OBJECTS: &str = "objects";
-/// Directory of what other programs remember.
+/// Directory of the notes that other programs store.
 const NOTES: &str = "notes";
 
 /// A directory in an object store.
@@ -28,47 +28,52 @@ pub struct BackupRepository {
     store: Arc<dyn ObjectStore>,
     directory: Path,
     url: String,
-    /// The same directory, if it is one of this machine.
+    /// The path of the directory, if it is on the local file system.
     local_dir: Option<PathBuf>,
     on_progress: fn(u64, u64),
 }
 
 impl BackupRepository {
-    /// `url` is `s3://bucket/directory`, `file:///directory` or a path. Region, endpoint and
-    /// credentials of S3 come from the environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
-    /// `AWS_SESSION_TOKEN`, `AWS_REGION`, `AWS_ENDPOINT_URL` and the variables of web identities
-    /// and containers. Files with these names in the directory `ROCKETCTL_S3_DIR` replace the
-    /// variables, and `ca.crt` there has further authorities to trust.
+    /// Opens the repository at `url`, which is `s3://bucket/directory`, `file:///directory` or a
+    /// path.
+    ///
+    /// The S3 region, endpoint and credentials come from the environment: `AWS_ACCESS_KEY_ID`,
+    /// `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`, `AWS_REGION`, `AWS_ENDPOINT_URL` and the
+    /// variables for web identities and containers. Files with these names in the directory
+    /// `ROCKETCTL_S3_DIR` override the variables, and `ca.crt` in that directory holds additional
+    /// CA certificates to trust.
     pub fn open(url: &str) -> Result<Self, BackupError> {
-        let unknown = || BackupError::Url {
+        let invalid_url = || BackupError::Url {
             url: url.to_owned(),
         };
-        let failed = |error: object_store::Error| BackupError::Objects {
+        let store_error = |error: object_store::Error| BackupError::Objects {
             url: url.to_owned(),
             text: reason(&error),
         };
+
         if let Some(rest) = url.strip_prefix("s3://") {
             let (_, directory) = rest.split_once('/').unwrap_or((rest, ""));
-            let store = S3Settings::read()?.client(url).map_err(failed)?;
+            let store = S3Settings::read()?.client(url).map_err(store_error)?;
             return Ok(Self::from_store(Arc::new(store), directory, url));
         }
-        let path = local(url).ok_or_else(unknown)?;
-        let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?;
+
+        let path = local_path(url).ok_or_else(invalid_url)?;
+        let store = LocalFileSystem::new_with_prefix(&path).map_err(store_error)?;
         Ok(Self {
             local_dir: Some(path),
             ..Self::from_store(Arc::new(store.with_fsync(true)), "", url)
         })
     }
 
-    /// The same for a place that may not exist yet.
+    /// Like [`Self::open`], but first creates a local directory that does not exist yet.
     pub fn create(url: &str) -> Result<Self, BackupError> {
-        if let Some(path) = local(url) {
+        if let Some(path) = local_path(url) {
             std::fs::create_dir_all(&path).map_err(BackupError::io("create", path))?;
         }
         Self::open(url)
     }
 
-    /// A directory of any object store. `url` is its name in errors.
+    /// Uses a directory of any object store as a repository. `url` names it in error messages.
     pub fn from_store(store: Arc<dyn ObjectStore>, directory: &str, url: &str) -> Self {
         Self {
             store,
@@ -89,21 +94,26 @@ impl BackupRepository {
         }
     }
 
-    /// Begins a transfer. The result must be called with the length of each finished part.
+    /// Starts to report the progress of a transfer of `total` bytes. Call the returned closure with
+    /// the length of each finished part.
     pub(crate) fn track(&self, total: u64) -> impl FnMut(u64) {
-        let mut done = 0;
-        (self.on_progress)(done, total);
+        let mut transferred = 0;
+        (self.on_progress)(transferred, total);
         move |bytes| {
-            done += bytes;
-            (self.on_progress)(done, total);
+            transferred += bytes;
+            (self.on_progress)(transferred, total);
         }
     }
 
     /// The directories directly below this one, by their names.
     pub async fn subdirectories(&self) -> Result<BTreeMap<String, Self>, BackupError> {
-        let listed = self.store.list_with_delimiter(Some(&self.directory)).await;
-        let listed = listed.map_err(|e| self.failed(&e))?;
-        let below = |directory: Path| {
+        let listing = self
+            .store
+            .list_with_delimiter(Some(&self.directory))
+            .await
+            .map_err(|e| self.failed(&e))?;
+
+        let open_subdirectory = |directory: Path| {
             let name = directory.filename()?.to_owned();
             let url = format!("{}/{name}", self.url.trim_end_matches('/'));
             let local_dir = self.local_dir.as_ref().map(|local| local.join(&name));
@@ -118,10 +128,11 @@ impl BackupRepository {
                 },
             ))
         };
-        Ok(listed
+
+        Ok(listing
             .common_prefixes
             .into_iter()
-            .filter_map(below)
+            .filter_map(open_subdirectory)
             .collect())
     }
 
@@ -150,18 +161,20 @@ impl BackupRepository {
     }
 
     pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
-        // The objects have passwords, and the library cannot set the mode of its files. The
-        // directory above may be shared with others, so it stays as it is.
+        // The objects contain passwords, and `object_store` cannot set the mode of its files, so
+        // their directory is made private. Its parent may be shared with others, and is left as it
+        // is.
         if let Some(local) = &self.local_dir {
             let objects = local.join(OBJECTS);
             store::ensure_private_dir(&objects).map_err(BackupError::io("create", &objects))?;
         }
+
         let path = self.path(name);
         let put = self.store.put(&path, Bytes::from(bytes).into());
         put.await.map(drop).map_err(|e| self.failed(&e))
     }
 
-    /// The object, or `None` if there is none.
+    /// Reads an object. Returns `None` if it does not exist.
     async fn find(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
         match self.get(name).await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -173,8 +186,9 @@ impl BackupRepository {
         }
     }
 
-    /// Records that a store with another log was refused after this backup. Once retention has
-    /// deleted the start of that log, the two can no longer be compared.
+    /// Records that a store with a different log was rejected after the backup `newest`. The marker
+    /// is needed because the two logs can no longer be compared once retention has deleted the
+    /// start of the store's log.
     pub(crate) async fn mark_conflict(&self, newest: &BackupManifest) -> Result<(), BackupError> {
         if !self.has_conflict(newest).await? {
             self.put(&conflict_marker(newest), Vec::new()).await?;
@@ -199,7 +213,7 @@ impl BackupRepository {
             .map_err(|_| self.damaged(object, BackupObjectDamage::Corrupt))
     }
 
-    /// What [`Self::put_note`] has stored under this name.
+    /// Reads the note that [`Self::put_note`] has stored under this name.
     pub async fn note<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, BackupError> {
         self.find_json(&format!("{NOTES}/{name}")).await
     }
@@ -219,7 +233,7 @@ impl BackupRepository {
         self.put(&format!("{NAMED}/{name}"), bytes).await
     }
 
-    /// The names of all backups that have one.
+    /// The names of all named backups.
     pub async fn names(&self) -> Result<Vec<String>, BackupError> {
         let names = self.list(NAMED, None).await?.into_iter();
         let name = |object: String| Some(object.strip_prefix(NAMED)?.trim_matches('/').to_owned());
@@ -237,20 +251,20 @@ impl BackupRepository {
         Ok(by_time)
     }
 
-    /// Takes a name from its backup. [`crate::prune`] then treats it like all others.
+    /// Removes the name from a backup. [`crate::prune`] then treats the backup like any other.
     pub async fn remove_name(&self, name: &str) -> Result<(), BackupError> {
         self.delete(&format!("{NAMED}/{name}")).await
     }
 
     async fn get(&self, name: &str) -> Result<Bytes, BackupError> {
-        let got = async { self.store.get(&self.path(name)).await?.bytes().await };
-        got.await.map_err(|error| match error {
+        let download = async { self.store.get(&self.path(name)).await?.bytes().await };
+        download.await.map_err(|error| match error {
             object_store::Error::NotFound { .. } => self.damaged(name, BackupObjectDamage::Missing),
             error => self.failed(&error),
         })
     }
 
-    /// Reads an object, which must have the right content.
+    /// Reads an object, and verifies its length and checksum.
     pub(crate) async fn read(
         &self,
         name: &str,
@@ -264,14 +278,14 @@ impl BackupRepository {
         }
     }
 
-    /// Reads some bytes of an object. They are not checked.
+    /// Reads a range of an object, without verifying its checksum.
     pub(crate) async fn get_range(
         &self,
         name: &str,
         range: Range<u64>,
     ) -> Result<Bytes, BackupError> {
-        let got = self.store.get_range(&self.path(name), range).await;
-        got.map_err(|error| self.failed(&error))
+        let result = self.store.get_range(&self.path(name), range).await;
+        result.map_err(|error| self.failed(&error))
     }
 
     pub(crate) async fn manifest(&self, name: &str) -> Result<BackupManifest, BackupError> {
@@ -292,34 +306,36 @@ impl BackupRepository {
         }
     }
 
-    /// The names of all objects below a directory, sorted. `after` leaves out this name and all
-    /// before it.
+    /// Returns the sorted names of all objects below a directory. If `after` is given, only names
+    /// that sort after it are returned.
     pub(crate) async fn list(
         &self,
         directory: &str,
         after: Option<&str>,
     ) -> Result<Vec<String>, BackupError> {
         let prefix = self.path(directory);
-        let found = match after {
+        let listing = match after {
             Some(after) => self
                 .store
                 .list_with_offset(Some(&prefix), &self.path(after)),
             None => self.store.list(Some(&prefix)),
         };
-        let found: Vec<Path> = found
+        let paths: Vec<Path> = listing
             .map_ok(|object| object.location)
             .try_collect()
             .await
             .map_err(|e| self.failed(&e))?;
-        let name = |path: &Path| {
-            let name = path.prefix_match(&self.directory)?;
+
+        let relative_name = |path: &Path| {
+            let parts = path.prefix_match(&self.directory)?;
             Some(
-                name.map(|part| part.as_ref().to_owned())
+                parts
+                    .map(|part| part.as_ref().to_owned())
                     .collect::<Vec<_>>()
                     .join("/"),
             )
         };
-        let mut names: Vec<String> = found.iter().filter_map(name).collect();
+        let mut names: Vec<String> = paths.iter().filter_map(relative_name).collect();
         names.sort_unstable();
         Ok(names)
     }
@@ -336,7 +352,8 @@ fn conflict_marker(newest: &BackupManifest) -> String {
     format!("conflicts/{:015}", newest.time)
 }
 
-/// The innermost cause of an error. The outer ones repeat it, together with long addresses.
+/// The text of the innermost cause of an error. The outer errors only repeat it, together with long
+/// addresses.
 fn reason(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
@@ -345,16 +362,17 @@ fn reason(error: &dyn std::error::Error) -> String {
         }
         cause = source;
     }
+
     let text = cause.to_string();
-    // Errors of S3 are XML documents with a sentence for people.
+    // An S3 error is an XML document, of which only `Message` is meant for people.
     text.split_once("<Message>")
         .and_then(|(_, rest)| rest.split_once("</Message>"))
         .map(|(sentence, _)| sentence.to_owned())
         .unwrap_or(text)
 }
 
-/// The path, if the address is one of this machine.
-fn local(url: &str) -> Option<PathBuf> {
+/// The absolute path that `url` refers to, if it is on the local file system.
+fn local_path(url: &str) -> Option<PathBuf> {
     let path = match url.strip_prefix("file://") {
         Some(path) => path,
         None if url.contains("://") => return None,
@@ -363,32 +381,35 @@ fn local(url: &str) -> Option<PathBuf> {
     std::path::absolute(path).ok()
 }
 
-/// A repository for a process that runs for long. It is opened again when the files with the
-/// settings of S3 have changed.
+/// A repository for a long-running process. It is reopened when the files with the S3 settings have
+/// changed.
 #[derive(Debug)]
 pub struct ReloadingBackupRepository {
     url: String,
-    /// With the checksum of the settings with which it was opened.
-    settings_checksum_and_repo: Option<(String, BackupRepository)>,
+    /// The open repository, after the checksum of the S3 settings with which it was opened.
+    cached: Option<(String, BackupRepository)>,
 }
 
 impl ReloadingBackupRepository {
-    /// `url` as for [`BackupRepository::create`].
+    /// Does not open the repository yet. `url` has the same forms as for
+    /// [`BackupRepository::create`].
     pub fn new(url: &str) -> Self {
         Self {
             url: url.to_owned(),
-            settings_checksum_and_repo: None,
+            cached: None,
         }
     }
 
-    /// The repository with the current credentials and authorities.
+    /// Returns the repository, opened with the current credentials and CA certificates.
     pub fn current(&mut self) -> Result<BackupRepository, BackupError> {
-        let settings = S3Settings::read()?.checksum();
-        match &self.settings_checksum_and_repo {
-            Some((known, repository)) if *known == settings => Ok(repository.clone()),
+        let checksum = S3Settings::read()?.checksum();
+        match &self.cached {
+            Some((cached_checksum, repository)) if *cached_checksum == checksum => {
+                Ok(repository.clone())
+            }
             _ => {
                 let repository = BackupRepository::create(&self.url)?;
-                self.settings_checksum_and_repo = Some((settings, repository.clone()));
+                self.cached = Some((checksum, repository.clone()));
                 Ok(repository)
             }
         }

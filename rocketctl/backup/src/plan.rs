@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use crate::manifest::{BackupCommitLogPart, BackupManifest, object_name, since};
 
-/// Largest part of the CommitLog in one object. Two are in memory at once.
+/// The maximum size in bytes of a CommitLog part, which is one object. Two parts are in memory at
+/// once.
 pub const MAX_PART: u64 = 64 << 20;
 /// This many bytes at the end of a saved log are compared with the store.
 const TAIL: u64 = 4096;
@@ -15,15 +16,17 @@ const SYNC_DELAY_MS: i64 = 60_000;
 
 /// The last bytes of a log that ends at `end`, within one file.
 pub fn tail(start: u64, end: u64, segment_size: u64) -> Range<u64> {
-    let Some(last) = end.checked_sub(1).filter(|_| segment_size > 0) else {
+    if end == 0 || segment_size == 0 {
         return end..end;
-    };
-    let file = last - last % segment_size;
-    end.saturating_sub(TAIL).max(file).max(start)..end
+    }
+
+    let last_byte = end - 1;
+    let file_start = last_byte - last_byte % segment_size;
+    end.saturating_sub(TAIL).max(file_start).max(start)..end
 }
 
-/// A range of a log in the form in which it is compared. A restore changes the headers in the log
-/// of a dledger group, which still continues its backups.
+/// Converts a range of a log to the form in which it is compared. A restore changes the headers in
+/// the log of a dledger group, but that log must still be recognized as continuing its backups.
 pub(crate) fn normalized(bytes: &[u8], is_dledger: bool) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     if is_dledger {
@@ -35,95 +38,108 @@ pub(crate) fn normalized(bytes: &[u8], is_dledger: bool) -> Vec<u8> {
 /// The end of the object that contains this position. Each file of the log is divided into objects
 /// of `max_part` bytes.
 fn object_end(position: u64, segment_size: u64, max_part: u64) -> u64 {
-    let file = position - position % segment_size;
-    let within = position - file;
-    file + (within - within % max_part + max_part).min(segment_size)
+    let file_start = position - position % segment_size;
+    let offset_in_file = position - file_start;
+    file_start + (offset_in_file - offset_in_file % max_part + max_part).min(segment_size)
 }
 
 /// Decides what to upload of a log that ends at `end`. Returns how many of the saved parts remain,
 /// and the ranges that follow them.
 ///
-/// A part at the end that is not full is uploaded again together with the new bytes, if they fill
-/// it or are more than half as long. So there are never many small parts, and a full one is final.
+/// A trailing part that is not full is uploaded again together with the new bytes, if they fill it
+/// or are more than half as long as the part. So there are never many small parts, and a full part
+/// is never uploaded again.
 pub fn new_parts(
-    saved: &[BackupCommitLogPart],
+    saved_parts: &[BackupCommitLogPart],
     start: u64,
     end: u64,
     segment_size: u64,
     max_part: u64,
 ) -> (usize, Vec<Range<u64>>) {
-    let mut keep = saved.len();
-    let mut from = saved.last().map_or(start, |part| part.range().end);
-    if from >= end || segment_size == 0 {
-        return (keep, Vec::new());
+    let mut kept_count = saved_parts.len();
+    let mut position = saved_parts.last().map_or(start, |part| part.range().end);
+    if position >= end || segment_size == 0 {
+        return (kept_count, Vec::new());
     }
-    while let Some(last) = saved[..keep].last() {
-        let full = object_end(last.start_phy_offset, segment_size, max_part);
-        if from >= full || (end < full && last.object.length >= 2 * (end - from)) {
+
+    // Merge the trailing parts into the new bytes.
+    while let Some(last) = saved_parts[..kept_count].last() {
+        let full_part_end = object_end(last.start_phy_offset, segment_size, max_part);
+        let is_full = position >= full_part_end;
+        if is_full || (end < full_part_end && last.object.length >= 2 * (end - position)) {
             break;
         }
-        from = last.start_phy_offset;
-        keep -= 1;
+        position = last.start_phy_offset;
+        kept_count -= 1;
     }
+
+    // Split the bytes to upload at the boundaries of objects.
     let mut ranges = Vec::new();
-    while from < end {
-        let until = object_end(from, segment_size, max_part).min(end);
-        ranges.push(from..until);
-        from = until;
+    while position < end {
+        let part_end = object_end(position, segment_size, max_part).min(end);
+        ranges.push(position..part_end);
+        position = part_end;
     }
-    (keep, ranges)
+    (kept_count, ranges)
 }
 
-/// Chooses the backups for a restore to a time, from the sorted times of all backups: one for
-/// topics, groups and offsets, which must not be newer than `at`, and one for the log, which must
-/// contain all messages stored until then. `None` if all backups are newer.
-pub fn choose(times: &[i64], at: Option<i64>) -> Option<(usize, usize)> {
+/// Chooses the two backups for a restore to `time_ms`, or to the newest state if that is `None`.
+/// `times` are the sorted times of all backups.
+///
+/// The first returned index is the backup for topics, groups and offsets, which must not be newer
+/// than `time_ms`. The second is the backup for the log, which must contain all messages stored
+/// until then. Returns `None` if all backups are newer.
+pub fn choose(times: &[i64], time_ms: Option<i64>) -> Option<(usize, usize)> {
     let newest = times.len().checked_sub(1)?;
-    let Some(at) = at else {
+    let Some(time_ms) = time_ms else {
         return Some((newest, newest));
     };
-    let state = times.partition_point(|time| *time <= at).checked_sub(1)?;
-    let log = times.partition_point(|time| *time < at.saturating_add(SYNC_DELAY_MS));
+    let state = times
+        .partition_point(|time| *time <= time_ms)
+        .checked_sub(1)?;
+    let log = times.partition_point(|time| *time < time_ms.saturating_add(SYNC_DELAY_MS));
     Some((state, log.min(newest)))
 }
 
-/// So many bytes at the start of a segment tell logs apart: the header of a record, with its
-/// checksum, hosts and timestamps.
+/// The number of bytes at the start of a segment that distinguishes logs: the header of a record,
+/// with its checksum, hosts and timestamps.
 pub(crate) const RECORD_HEADER_BYTES: u64 = 88;
-/// The same for a Raft log, which begins with entries that all groups have. Its backups have only
-/// committed entries, so those of one group never differ when they are [`normalized`].
+/// The number of bytes at the start of a segment that distinguishes Raft logs, which all begin with
+/// the same entries. Their backups have only committed entries, so the backups of one group never
+/// differ once they are [`normalized`].
 pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 
 /// What is known about the backup of one broker of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoreCandidateFreshness {
-    /// The end of its log.
+    /// The end of the saved log.
     pub end_phy_offset: u64,
-    /// The version of its file of users. A slave copies this file some seconds after the log, and a
-    /// cluster with new Secrets has only the permissions in this file.
+    /// The version of the saved users file. A slave copies this file some seconds after the log,
+    /// and a cluster with new Secrets has only the permissions in this file.
     pub users_file_version: i64,
-    /// The time of its offsets.
+    /// The time at which the consumer offsets were saved.
     pub consumer_offsets_time_ms: i64,
 }
 
-/// Chooses between the backups of all brokers of a group: the one with most of the log, and then
-/// with the newest users and offsets. Positions in the log mean the same in all of them.
+/// Chooses among the backups of all brokers of a group, and returns the index of the one whose log
+/// ends last. Ties go to the newest users, and then to the newest offsets. Log positions mean the
+/// same in all backups of a group.
 pub fn most_complete(candidates: &[RestoreCandidateFreshness]) -> Option<usize> {
     candidates
         .iter()
         .enumerate()
-        .max_by_key(|(_, one)| {
+        .max_by_key(|(_, candidate)| {
             (
-                one.end_phy_offset,
-                one.users_file_version,
-                one.consumer_offsets_time_ms,
+                candidate.end_phy_offset,
+                candidate.users_file_version,
+                candidate.consumer_offsets_time_ms,
             )
         })
-        .map(|(at, _)| at)
+        .map(|(index, _)| index)
 }
 
-/// The objects that no backup needs when `oldest` is the oldest one that remains, except for those
-/// that are `kept` because they have a name.
+/// Returns the objects that no backup needs any more. `oldest` is the oldest backup that remains,
+/// apart from the named backups in `kept`.
 ///
 /// An object is used by consecutive backups, beginning with the one that uploaded it. So an object
 /// of an earlier time that `oldest` does not use is not used by any later backup.
@@ -143,9 +159,11 @@ pub fn unused<'a>(
     names.filter(is_unused).collect()
 }
 
-/// Adds to the rows of a JSON table those that only the newer version of the file has. Returns
-/// `None` if there are none, or if one of the files is no such table. Also if both begin with a
-/// checksum: their broker has the table in its log, and would prefer a changed file to it.
+/// Adds to the JSON table `table` of the file `older` the rows that only the file `newer` has.
+///
+/// Returns `None` if there are no such rows, or if one of the files has no such table. It also
+/// returns `None` if both files begin with a checksum: their broker has the table in its log, and
+/// would prefer a changed file to the log.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     if [older, newer]
         .iter()
@@ -153,19 +171,23 @@ pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     {
         return None;
     }
-    let mut older: serde_json::Value = serde_json::from_slice(older).ok()?;
-    let mut newer: serde_json::Value = serde_json::from_slice(newer).ok()?;
-    let rows = older.get_mut(table)?.as_object_mut()?;
-    let before = rows.len();
-    for (key, row) in std::mem::take(newer.get_mut(table)?.as_object_mut()?) {
+
+    let mut older_json: serde_json::Value = serde_json::from_slice(older).ok()?;
+    let mut newer_json: serde_json::Value = serde_json::from_slice(newer).ok()?;
+    let rows = older_json.get_mut(table)?.as_object_mut()?;
+    let older_row_count = rows.len();
+    for (key, row) in std::mem::take(newer_json.get_mut(table)?.as_object_mut()?) {
         rows.entry(key).or_insert(row);
     }
-    let has_more = rows.len() > before;
-    has_more.then(|| serde_json::to_vec_pretty(&older).ok())?
+
+    if rows.len() == older_row_count {
+        return None;
+    }
+    serde_json::to_vec_pretty(&older_json).ok()
 }
 
-/// The file of users without their passwords, if its broker has them in the log, where they are
-/// encrypted. `None` if the file is damaged, so that nobody can tell what it contains.
+/// Removes the passwords from a users file, if its broker also has them in the log, where they are
+/// encrypted. Returns `None` if the file is damaged, because it is then unknown what it contains.
 pub(crate) fn without_logged_passwords(file: Vec<u8>) -> Option<Vec<u8>> {
     let mut table: serde_json::Value = serde_json::from_slice(&file).ok()?;
     if table["passwordLocation"] != "fileAndLog" {
@@ -178,7 +200,7 @@ pub(crate) fn without_logged_passwords(file: Vec<u8>) -> Option<Vec<u8>> {
     serde_json::to_vec_pretty(&table).ok()
 }
 
-/// The name of the object with this file of the store.
+/// The name of the object that holds the store's file `path` in this backup.
 pub(crate) fn file_name(manifest: &BackupManifest, path: &str) -> Option<String> {
     let object = manifest.files.get(path)?;
     Some(object_name(object.backup_time_ms, path))

@@ -10,61 +10,74 @@ pub struct BackupPruneSummary {
     pub deleted_object_count: usize,
 }
 
-/// Deletes backups that no restore to `since_ms` or later needs, and the objects that only they
-/// use. Backups with a name remain until their own time is over.
+/// Deletes the backups that no restore to `since_ms` or later needs, and the objects that only they
+/// use. A named backup remains until its name expires.
 pub async fn prune(
-    from: &BackupRepository,
+    repository: &BackupRepository,
     since_ms: i64,
     now_ms: i64,
 ) -> Result<BackupPruneSummary, BackupError> {
-    prune_from(from, 0, since_ms, now_ms).await
+    prune_from(repository, 0, since_ms, now_ms).await
 }
 
-/// The same, but backups and objects from before `first_ms` are left alone.
+/// Like [`prune`], but leaves backups and objects from before `first_ms` alone.
 pub(crate) async fn prune_from(
-    from: &BackupRepository,
+    repository: &BackupRepository,
     first_ms: i64,
     since_ms: i64,
     now_ms: i64,
 ) -> Result<BackupPruneSummary, BackupError> {
-    let mut named = BTreeSet::new();
-    for name in from.names().await? {
-        match from.named(&name).await? {
-            Some(one) if one.keep_until.is_some_and(|until| until < now_ms) => {
-                from.remove_name(&name).await?;
-            }
-            one => named.extend(one.map(|one| one.manifest)),
+    // Remove expired names. The other names protect their manifests.
+    let mut named_manifests = BTreeSet::new();
+    for name in repository.names().await? {
+        let Some(backup) = repository.named(&name).await? else {
+            continue;
+        };
+        if backup.keep_until.is_some_and(|until| until < now_ms) {
+            repository.remove_name(&name).await?;
+        } else {
+            named_manifests.insert(backup.manifest);
         }
     }
-    let mut names = from.manifests(None).await?;
+
+    // Find the oldest backup that a restore to `since_ms` needs.
+    let mut names = repository.manifests(None).await?;
     names.retain(|name| BackupManifest::time_of(name) >= Some(first_ms));
     let times: Vec<i64> = names
         .iter()
         .filter_map(|name| BackupManifest::time_of(name))
         .collect();
-    let Some((oldest, _)) = plan::choose(&times, Some(since_ms)) else {
+    let Some((oldest_index, _)) = plan::choose(&times, Some(since_ms)) else {
         return Ok(BackupPruneSummary::default());
     };
-    let remains = from.manifest(&names[oldest]).await?;
-    let (kept, old): (Vec<&String>, Vec<&String>) = names[..oldest]
+    let oldest_manifest = repository.manifest(&names[oldest_index]).await?;
+
+    let (kept_names, expired_names): (Vec<&String>, Vec<&String>) = names[..oldest_index]
         .iter()
-        .partition(|name| named.contains(*name));
-    let mut manifests = Vec::new();
-    for name in kept {
-        manifests.push(from.manifest(name).await?);
+        .partition(|name| named_manifests.contains(*name));
+    let mut kept_manifests = Vec::new();
+    for name in kept_names {
+        kept_manifests.push(repository.manifest(name).await?);
     }
-    // First the backups, so that none is left with missing objects.
-    for name in &old {
-        from.delete(name).await?;
+
+    // Delete the manifests first, so that no backup is left with missing objects.
+    for name in &expired_names {
+        repository.delete(name).await?;
     }
-    let mut objects = from.list("objects", None).await?;
+
+    let mut objects = repository.list("objects", None).await?;
     objects.retain(|name| since(name) >= Some(first_ms));
-    let unused = plan::unused(objects.iter().map(String::as_str), &remains, &manifests);
+    let unused = plan::unused(
+        objects.iter().map(String::as_str),
+        &oldest_manifest,
+        &kept_manifests,
+    );
     for name in &unused {
-        from.delete(name).await?;
+        repository.delete(name).await?;
     }
+
     Ok(BackupPruneSummary {
-        deleted_backup_count: old.len(),
+        deleted_backup_count: expired_names.len(),
         deleted_object_count: unused.len(),
     })
 }

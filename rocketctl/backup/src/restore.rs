@@ -11,19 +11,20 @@ use crate::manifest::{BackupCommitLogPart, BackupManifest, USERS_FILE, is_file_n
 use crate::plan::{self, add_rows};
 use crate::{BackupError, BackupRepository};
 
-/// Everything is first written here, so that no broker can start with a part of it.
+/// The directory into which a restore writes first, so that no broker can start with an incomplete
+/// store.
 const STAGING_DIR: &str = "restoring";
-/// Files with the tables of topics and consumer groups, and the name of the table.
+/// The files with the tables of topics and consumer groups, each with the name of its table.
 const METADATA_FILES: [(&str, &str); 2] = [
     ("config/topics.json", "topicConfigTable"),
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
 
-/// This directory replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its
-/// place.
-const COMPLETE: &str = "restored";
+/// [`STAGING_DIR`] is renamed to this directory when its content is complete, but not yet moved
+/// into place.
+const COMPLETE_DIR: &str = "restored";
 
-/// Restored files are for their owner alone, because they may contain passwords.
+/// Restored files are accessible only to their owner, because they may contain passwords.
 const FILE_MODE: u32 = 0o600;
 
 /// What to restore.
@@ -48,12 +49,12 @@ impl From<Option<i64>> for RestorePoint {
 pub struct RestoreSummary {
     /// Time of the topics, consumer groups and consumer offsets.
     pub metadata_time_ms: i64,
-    /// Position in the log behind the last message.
+    /// The log position just past the last message.
     pub end_phy_offset: u64,
     pub restored_bytes: u64,
 }
 
-/// Result of a check.
+/// Result of [`verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupVerifySummary {
     pub checked_object_count: usize,
@@ -63,22 +64,23 @@ pub struct BackupVerifySummary {
 }
 
 /// The times of all backups, oldest first.
-pub async fn list(from: &BackupRepository) -> Result<Vec<i64>, BackupError> {
-    let names = from.manifests(None).await?;
+pub async fn list(repository: &BackupRepository) -> Result<Vec<i64>, BackupError> {
+    let names = repository.manifests(None).await?;
     Ok(names
         .iter()
         .filter_map(|name| BackupManifest::time_of(name))
         .collect())
 }
 
-/// The bytes of the `newest` backups, by their times. One whose manifest cannot be read is left out.
+/// The sizes in bytes of the `newest` most recent backups, by their times. A backup whose manifest
+/// cannot be read is left out.
 pub async fn sizes(
-    from: &BackupRepository,
+    repository: &BackupRepository,
     newest: usize,
 ) -> Result<std::collections::BTreeMap<i64, u64>, BackupError> {
     let mut sizes = std::collections::BTreeMap::new();
-    for name in from.manifests(None).await?.iter().rev().take(newest) {
-        if let Ok(manifest) = from.manifest(name).await {
+    for name in repository.manifests(None).await?.iter().rev().take(newest) {
+        if let Ok(manifest) = repository.manifest(name).await {
             let bytes = manifest.objects().map(|(_, object)| object.length).sum();
             sizes.insert(manifest.time, bytes);
         }
@@ -88,58 +90,67 @@ pub async fn sizes(
 
 /// Finds the backups that a restore needs: one for the state, and one for the log.
 async fn find(
-    from: &BackupRepository,
+    repository: &BackupRepository,
     point: &RestorePoint,
 ) -> Result<(BackupManifest, BackupManifest), BackupError> {
     let at_ms = match point {
         RestorePoint::Newest => None,
         RestorePoint::Time(time) => Some(*time),
         RestorePoint::Name(name) => {
-            let unknown = || BackupError::NoName {
-                url: from.url(),
+            let unknown_name = || BackupError::NoName {
+                url: repository.url(),
                 name: name.clone(),
             };
-            let named = from.named(name).await?.ok_or_else(unknown)?;
-            let manifest = from.manifest(&named.manifest).await?;
+            let named = repository.named(name).await?.ok_or_else(unknown_name)?;
+            let manifest = repository.manifest(&named.manifest).await?;
             return Ok((manifest.clone(), manifest));
         }
     };
-    let names = from.manifests(None).await?;
+
+    let names = repository.manifests(None).await?;
     let times: Vec<i64> = names
         .iter()
         .filter_map(|name| BackupManifest::time_of(name))
         .collect();
     if times.is_empty() {
-        return Err(BackupError::None { url: from.url() });
+        return Err(BackupError::None {
+            url: repository.url(),
+        });
     }
-    let (state, log) =
-        plan::choose(&times, at_ms).ok_or_else(|| BackupError::TooOld { url: from.url() })?;
-    let of_state = &names[state];
-    let mut logs = names[state + 1..=log.max(state)].iter().rev();
-    let state = from.manifest(of_state).await?;
-    // The later backups may be those of a log that was truncated.
+    let (state_index, log_index) =
+        plan::choose(&times, at_ms).ok_or_else(|| BackupError::TooOld {
+            url: repository.url(),
+        })?;
+    let state_name = &names[state_index];
+    let state = repository.manifest(state_name).await?;
+
+    // Take the newest candidate that continues the log of `state`. Later ones may be backups of a
+    // log that was truncated.
+    let mut log_names = names[state_index + 1..=log_index.max(state_index)]
+        .iter()
+        .rev();
     let log = loop {
-        let Some(name) = logs.next() else {
+        let Some(name) = log_names.next() else {
             return Ok((state.clone(), state));
         };
-        let log = from.manifest(name).await?;
-        if log.continuous_since == state.continuous_since {
-            break log;
+        let candidate = repository.manifest(name).await?;
+        if candidate.continuous_since == state.continuous_since {
+            break candidate;
         }
     };
     if log.start() <= state.end_phy_offset {
         return Ok((state, log));
     }
-    // The later log has nothing of this time. Either messages between the two were never saved, or
-    // all backups between them are deleted and this one remains for its name: then it is not what
-    // the user asks for.
-    for name in from.names().await? {
-        if from
-            .named(&name)
-            .await?
-            .is_some_and(|n| n.manifest == *of_state)
-        {
-            return Err(BackupError::TooOld { url: from.url() });
+
+    // There is a gap between the two logs. Either the messages in it were never saved, or the
+    // backups in between were pruned and `state` remains only because it has a name. In that case
+    // it is not the state that the user asks for.
+    for name in repository.names().await? {
+        let named = repository.named(&name).await?;
+        if named.is_some_and(|backup| backup.manifest == *state_name) {
+            return Err(BackupError::TooOld {
+                url: repository.url(),
+            });
         }
     }
     Ok((state.clone(), state))
@@ -147,47 +158,65 @@ async fn find(
 
 /// The backup whose log a restore would write.
 pub async fn log_manifest(
-    from: &BackupRepository,
+    repository: &BackupRepository,
     point: &RestorePoint,
 ) -> Result<BackupManifest, BackupError> {
-    Ok(find(from, point).await?.1)
+    Ok(find(repository, point).await?.1)
 }
 
-/// Compares the start of the oldest segment that two backups have. `None` if there is none or it
-/// cannot be read: damage in one member's backup must not keep another from being restored.
+/// Whether two backups are of different logs, judging by the start of the oldest segment that both
+/// have.
+///
+/// Returns `None` if there is no such segment or it cannot be read: damage in one member's backup
+/// must not keep another from being restored.
 async fn logs_differ(
-    one: &(BackupRepository, BackupManifest),
-    other: &(BackupRepository, BackupManifest),
+    first: &(BackupRepository, BackupManifest),
+    second: &(BackupRepository, BackupManifest),
 ) -> Option<bool> {
-    let start = one.1.start().max(other.1.start());
-    let [a, b] = [one, other].map(|(_, manifest)| {
-        manifest
-            .log
-            .iter()
-            .find(|part| part.start_phy_offset == start)
-    });
-    let (a, b) = a.zip(b)?;
-    let head = if one.1.dledger {
+    let (first_repository, first_manifest) = first;
+    let (second_repository, second_manifest) = second;
+
+    let start = first_manifest.start().max(second_manifest.start());
+    let first_part = first_manifest
+        .log
+        .iter()
+        .find(|part| part.start_phy_offset == start)?;
+    let second_part = second_manifest
+        .log
+        .iter()
+        .find(|part| part.start_phy_offset == start)?;
+
+    let is_dledger = first_manifest.dledger;
+    let head_bytes = if is_dledger {
         plan::RAFT_HEAD_BYTES
     } else {
         plan::RECORD_HEADER_BYTES
     };
-    let length = head.min(a.object.length).min(b.object.length);
-    let a = one.0.get_range(&a.name(), 0..length).await.ok()?;
-    let b = other.0.get_range(&b.name(), 0..length).await.ok()?;
-    Some(plan::normalized(&a, one.1.dledger) != plan::normalized(&b, one.1.dledger))
+    let length = head_bytes
+        .min(first_part.object.length)
+        .min(second_part.object.length);
+
+    let first_head = first_repository
+        .get_range(&first_part.name(), 0..length)
+        .await
+        .ok()?;
+    let second_head = second_repository
+        .get_range(&second_part.name(), 0..length)
+        .await
+        .ok()?;
+    Some(plan::normalized(&first_head, is_dledger) != plan::normalized(&second_head, is_dledger))
 }
 
 /// The version of the users in a backup; 0 if it has none, or if their file is damaged.
 async fn users_version(
-    from: &BackupRepository,
+    repository: &BackupRepository,
     state: &BackupManifest,
 ) -> Result<i64, BackupError> {
     let Some((name, object)) = plan::file_name(state, USERS_FILE).zip(state.files.get(USERS_FILE))
     else {
         return Ok(0);
     };
-    let bytes = match from.read(&name, object).await {
+    let bytes = match repository.read(&name, object).await {
         Err(BackupError::Damaged { .. }) => return Ok(0),
         read => read?,
     };
@@ -195,14 +224,15 @@ async fn users_version(
     Ok(table["dataVersion"]["counter"].as_i64().unwrap_or(0))
 }
 
-/// Chooses between the backups of all brokers of one group ([`plan::most_complete`]).
+/// Chooses the most complete of the backups of all brokers of one group (see
+/// [`plan::most_complete`]).
 pub async fn most_complete(
     members: impl IntoIterator<Item = BackupRepository>,
     point: &RestorePoint,
 ) -> Result<Option<BackupRepository>, BackupError> {
-    let mut found = Vec::new();
+    let mut backups = Vec::new();
     let mut candidates = Vec::new();
-    let mut unfit = None;
+    let mut absence_error = None;
     for member in members {
         match find(&member, point).await {
             Ok((state, log)) => {
@@ -211,67 +241,76 @@ pub async fn most_complete(
                     users_file_version: users_version(&member, &state).await?,
                     consumer_offsets_time_ms: state.time,
                 });
-                found.push((member, log));
+                backups.push((member, log));
             }
-            // A broker that came later, or was not asked for this backup.
-            Err(error) if error.is_absence() => unfit = Some(error),
+            // This broker joined later, or was not asked to make the named backup.
+            Err(error) if error.is_absence() => absence_error = Some(error),
             Err(error) => return Err(error),
         }
     }
-    match (plan::most_complete(&candidates), unfit) {
-        (Some(best), _) => {
-            let best = found.swap_remove(best);
-            for other in &found {
-                if logs_differ(&best, other).await == Some(true) {
-                    return Err(BackupError::AmbiguousLogs {
-                        one: best.0.url(),
-                        other: other.0.url(),
-                    });
-                }
-            }
-            Ok(Some(best.0))
+
+    let Some(best_index) = plan::most_complete(&candidates) else {
+        return absence_error.map_or(Ok(None), Err);
+    };
+
+    // Comparing positions only makes sense if all backups are of the same log.
+    let best = backups.swap_remove(best_index);
+    for other in &backups {
+        if logs_differ(&best, other).await == Some(true) {
+            return Err(BackupError::AmbiguousLogs {
+                one: best.0.url(),
+                other: other.0.url(),
+            });
         }
-        (None, Some(error)) => Err(error),
-        (None, None) => Ok(None),
     }
+    Ok(Some(best.0))
 }
 
 /// Reads all objects that a restore would read, and compares their checksums.
 pub async fn verify(
-    from: &BackupRepository,
+    repository: &BackupRepository,
     point: impl Into<RestorePoint>,
 ) -> Result<BackupVerifySummary, BackupError> {
-    let (state, log) = find(from, &point.into()).await?;
+    let (state, log) = find(repository, &point.into()).await?;
+
     let files = state
         .files
         .iter()
         .filter_map(|(path, object)| Some((plan::file_name(&state, path)?, object)));
-    let newer = METADATA_FILES
+    // A restore also reads the metadata of the log's backup, if that is another one.
+    let newer_paths: &[(&str, &str)] = if log.time == state.time {
+        &[]
+    } else {
+        &METADATA_FILES
+    };
+    let newer_files = newer_paths
         .iter()
-        .filter(|_| log.time != state.time)
         .filter_map(|(path, _)| Some((plan::file_name(&log, path)?, log.files.get(*path)?)));
     let parts = log.log.iter().map(|part| (part.name(), &part.object));
-    let checks = futures::stream::iter(files.chain(newer).chain(parts)).map(
-        async |(name, object)| match from.read(&name, object).await {
-            Ok(_) => Ok((object.length, None)),
-            Err(fault @ BackupError::Damaged { .. }) => Ok((0, Some(fault.to_string()))),
-            Err(error) => Err(error),
-        },
-    );
-    let checked: Vec<_> = checks.buffered(CONCURRENT_TRANSFERS).try_collect().await?;
+
+    let checks =
+        futures::stream::iter(files.chain(newer_files).chain(parts)).map(async |(name, object)| {
+            match repository.read(&name, object).await {
+                Ok(_) => Ok((object.length, None)),
+                Err(fault @ BackupError::Damaged { .. }) => Ok((0, Some(fault.to_string()))),
+                Err(error) => Err(error),
+            }
+        });
+    let results: Vec<_> = checks.buffered(CONCURRENT_TRANSFERS).try_collect().await?;
+
     Ok(BackupVerifySummary {
-        checked_object_count: checked.len(),
-        checked_bytes: checked.iter().map(|(bytes, _)| bytes).sum(),
-        faults: checked.into_iter().filter_map(|(_, fault)| fault).collect(),
+        checked_object_count: results.len(),
+        checked_bytes: results.iter().map(|(bytes, _)| bytes).sum(),
+        faults: results.into_iter().filter_map(|(_, fault)| fault).collect(),
     })
 }
 
-/// Restores the store of a broker into an empty directory. If it fails, no broker can start with
-/// what is there, and another call begins anew.
+/// Restores the store of a broker into an empty directory. If the restore fails, no broker can
+/// start with what it leaves behind, and another call starts over.
 ///
-/// `member` is the id of a member of a new dledger group (`dLegerSelfId`), for the backup of such a
-/// group. Each member can have the store, also from different backups of the same group. The group
-/// begins when all of them are there.
+/// To restore the backup of a dledger group, pass the id of a member of the new group
+/// (`dLegerSelfId`) as `member`. Every member can be restored, even from different backups of the
+/// same group. The new group starts when all its members are present.
 pub async fn restore(
     from: &BackupRepository,
     to: &Path,
@@ -284,6 +323,7 @@ pub async fn restore(
         RestorePoint::Newest | RestorePoint::Name(_) => None,
     };
     let (state, log) = find(from, &point).await?;
+
     let url = || from.url();
     let log_directory = match (member, log.dledger) {
         (None, false) => "commitlog".to_owned(),
@@ -295,64 +335,108 @@ pub async fn restore(
         let invalid = io::ErrorKind::InvalidFilename.into();
         return Err(BackupError::io("create", to.join(log_directory))(invalid));
     }
-    let unfinished = prepare(to)?;
-    let mut bytes = 0;
-    for (path, object) in &state.files {
-        let name = object_name(object.backup_time_ms, path);
-        let mut content = from.read(&name, object).await?.to_vec();
-        // Messages may belong to topics that were created after the state was saved. The log of a
-        // group has them.
-        if !log.dledger
-            && let Some((_, table)) = METADATA_FILES.iter().find(|(file, _)| file == path)
-            && let (Some(name), Some(object)) = (plan::file_name(&log, path), log.files.get(path))
-            && log.time != state.time
-        {
-            let newer = from.read(&name, object).await?;
-            content = add_rows(&content, &newer, table).unwrap_or(content);
-        }
-        bytes += content.len() as u64;
-        write_file(&unfinished.join(path), &content)?;
-    }
-    let directory = unfinished.join(&log_directory);
-    fs::create_dir_all(&directory).map_err(BackupError::io("create", &directory))?;
-    let parts = futures::stream::iter(&log.log).map(|part| download(from, &directory, &log, part));
-    let mut advance = from.track(log.log.iter().map(|part| part.object.length).sum());
-    bytes += parts
-        .buffered(CONCURRENT_TRANSFERS)
-        .inspect_ok(|bytes| advance(*bytes))
-        .try_fold(0, async |sum, bytes| Ok(sum + bytes))
-        .await?;
-    let mut end_phy_offset = log.end_phy_offset;
-    if !log.log.is_empty() {
-        let size = log.segment_size;
-        let saved = log.end_phy_offset;
-        let known = state.end_phy_offset;
-        let is_of_group = log.dledger;
-        let cut = tokio::task::spawn_blocking(move || {
-            if is_of_group {
-                store::init_dledger_group(&directory, size, saved, at_ms, known)
-            } else {
-                store::truncate_log(&directory, size, saved, at_ms)
-            }
-        });
-        end_phy_offset = match cut.await {
-            Ok(end) => end?,
-            Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
-        };
-    }
-    let complete = to.join(COMPLETE);
-    sync(&unfinished)?;
-    fs::rename(&unfinished, &complete).map_err(BackupError::io("move", &unfinished))?;
+
+    // Download everything into the staging directory.
+    let staging_dir = prepare(to)?;
+    let mut restored_bytes = restore_files(from, &state, &log, &staging_dir).await?;
+    let log_path = staging_dir.join(&log_directory);
+    restored_bytes += download_log(from, &log, &log_path).await?;
+
+    let end_phy_offset = if log.log.is_empty() {
+        log.end_phy_offset
+    } else {
+        finalize_log(log_path, &state, &log, at_ms).await?
+    };
+
+    // After this rename, `has_store` can finish the restore if it is interrupted.
+    let complete_dir = to.join(COMPLETE_DIR);
+    sync(&staging_dir)?;
+    fs::rename(&staging_dir, &complete_dir).map_err(BackupError::io("move", &staging_dir))?;
     sync(to)?;
-    finish(&complete, to)?;
+    finish(&complete_dir, to)?;
+
     Ok(RestoreSummary {
         metadata_time_ms: state.time,
         end_phy_offset,
-        restored_bytes: bytes,
+        restored_bytes,
     })
 }
 
-/// What is in a directory, except for an earlier restore that did not end.
+/// Writes the small files of the backup `state` below `directory`, and returns their total size.
+async fn restore_files(
+    repository: &BackupRepository,
+    state: &BackupManifest,
+    log: &BackupManifest,
+    directory: &Path,
+) -> Result<u64, BackupError> {
+    let mut restored_bytes = 0;
+    for (path, object) in &state.files {
+        let name = object_name(object.backup_time_ms, path);
+        let mut content = repository.read(&name, object).await?.to_vec();
+
+        // Messages may belong to topics that were created after the state was saved, so these are
+        // added from the log's backup. A dledger group has its topics in the log itself.
+        if !log.dledger
+            && log.time != state.time
+            && let Some((_, table)) = METADATA_FILES.iter().find(|(file, _)| file == path)
+            && let Some(newer_object) = log.files.get(path)
+        {
+            let newer_name = object_name(newer_object.backup_time_ms, path);
+            let newer_content = repository.read(&newer_name, newer_object).await?;
+            content = add_rows(&content, &newer_content, table).unwrap_or(content);
+        }
+
+        restored_bytes += content.len() as u64;
+        write_file(&directory.join(path), &content)?;
+    }
+    Ok(restored_bytes)
+}
+
+/// Downloads all parts of the log into `directory`, and returns their total size.
+async fn download_log(
+    repository: &BackupRepository,
+    log: &BackupManifest,
+    directory: &Path,
+) -> Result<u64, BackupError> {
+    fs::create_dir_all(directory).map_err(BackupError::io("create", directory))?;
+
+    let downloads =
+        futures::stream::iter(&log.log).map(|part| download(repository, directory, log, part));
+    let mut advance = repository.track(log.log.iter().map(|part| part.object.length).sum());
+    downloads
+        .buffered(CONCURRENT_TRANSFERS)
+        .inspect_ok(|bytes| advance(*bytes))
+        .try_fold(0, async |sum, bytes| Ok(sum + bytes))
+        .await
+}
+
+/// Truncates the downloaded log at the time `at_ms`, and prepares a Raft log for its new group.
+/// Returns the new end of the log.
+async fn finalize_log(
+    directory: PathBuf,
+    state: &BackupManifest,
+    log: &BackupManifest,
+    at_ms: Option<i64>,
+) -> Result<u64, BackupError> {
+    let segment_size = log.segment_size;
+    let log_end = log.end_phy_offset;
+    let state_end = state.end_phy_offset;
+    let is_dledger = log.dledger;
+
+    let task = tokio::task::spawn_blocking(move || {
+        if is_dledger {
+            store::init_dledger_group(&directory, segment_size, log_end, at_ms, state_end)
+        } else {
+            store::truncate_log(&directory, segment_size, log_end, at_ms)
+        }
+    });
+    match task.await {
+        Ok(end) => Ok(end?),
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}
+
+/// The names in a directory, except for the staging directory of an unfinished restore.
 fn entries(directory: &Path) -> Result<Vec<OsString>, BackupError> {
     let mut names = fs::read_dir(directory)
         .and_then(|entries| {
@@ -361,13 +445,13 @@ fn entries(directory: &Path) -> Result<Vec<OsString>, BackupError> {
                 .collect::<io::Result<Vec<_>>>()
         })
         .map_err(BackupError::io("list", directory))?;
-    // The second one is in each new file system of Linux.
+    // Every new Linux file system has a `lost+found` directory.
     names.retain(|name| name != STAGING_DIR && name != "lost+found");
     Ok(names)
 }
 
-/// Checks that the directory is empty, except for an earlier restore that did not end. Returns the
-/// directory to restore to.
+/// Checks that the directory is empty, except for the remains of an unfinished restore. Returns a
+/// new, empty staging directory in it.
 fn prepare(to: &Path) -> Result<PathBuf, BackupError> {
     fs::create_dir_all(to).map_err(BackupError::io("create", to))?;
     if !entries(to)?.is_empty() {
@@ -375,20 +459,23 @@ fn prepare(to: &Path) -> Result<PathBuf, BackupError> {
             path: to.to_owned(),
         });
     }
-    let unfinished = to.join(STAGING_DIR);
-    match fs::remove_dir_all(&unfinished) {
+
+    let staging_dir = to.join(STAGING_DIR);
+    match fs::remove_dir_all(&staging_dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {
-            return Err(BackupError::io("remove", unfinished)(e));
+            return Err(BackupError::io("remove", staging_dir)(e));
         }
         _ => {}
     }
-    fs::create_dir(&unfinished).map_err(BackupError::io("create", &unfinished))?;
-    Ok(unfinished)
+
+    fs::create_dir(&staging_dir).map_err(BackupError::io("create", &staging_dir))?;
+    Ok(staging_dir)
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
     let directory = path.parent().unwrap_or(path);
     fs::create_dir_all(directory).map_err(BackupError::io("create", directory))?;
+
     let mut options = OpenOptions::new();
     let file = options
         .write(true)
@@ -402,20 +489,22 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
     .map_err(BackupError::io("write", path))
 }
 
-/// Writes a part of the log to its file, which gets its full length. `store::truncate_log` syncs
-/// it.
+/// Writes a part of the log to its segment file, which is extended to its full size. The file is
+/// synced later, by `store::truncate_log`.
 async fn download(
-    from: &BackupRepository,
+    repository: &BackupRepository,
     directory: &Path,
     log: &BackupManifest,
     part: &BackupCommitLogPart,
 ) -> Result<u64, BackupError> {
-    let bytes = from.read(&part.name(), &part.object).await?;
-    let base = part.start_phy_offset - part.start_phy_offset % log.segment_size;
-    let path = directory.join(format!("{base:020}"));
+    let bytes = repository.read(&part.name(), &part.object).await?;
+
+    let segment_start = part.start_phy_offset - part.start_phy_offset % log.segment_size;
+    let path = directory.join(format!("{segment_start:020}"));
     let size = log.segment_size;
-    let at = part.start_phy_offset - base;
-    let write = tokio::task::spawn_blocking(move || {
+    let offset_in_file = part.start_phy_offset - segment_start;
+
+    let task = tokio::task::spawn_blocking(move || {
         let mut options = OpenOptions::new();
         let file = options
             .write(true)
@@ -425,22 +514,23 @@ async fn download(
             .open(&path);
         let write = |file: File| {
             file.set_len(size)?;
-            file.write_all_at(&bytes, at)
+            file.write_all_at(&bytes, offset_in_file)
         };
         file.and_then(write)
             .map_err(BackupError::io("write", &path))
     });
-    match write.await {
-        Ok(written) => written?,
-        Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
+
+    match task.await {
+        Ok(result) => result?,
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
     Ok(part.object.length)
 }
 
-/// Whether a broker's store is in this directory. A restore that was interrupted when everything
-/// was complete is finished.
+/// Whether this directory contains a broker's store. If a restore was interrupted after it had
+/// downloaded everything, this finishes it first.
 pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
-    let complete = directory.join(COMPLETE);
+    let complete = directory.join(COMPLETE_DIR);
     if complete.exists() {
         finish(&complete, directory)?;
     }
@@ -448,11 +538,11 @@ pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
         Err(BackupError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Ok(false)
         }
-        found => Ok(!found?.is_empty()),
+        names => Ok(!names?.is_empty()),
     }
 }
 
-/// Moves everything to its place, the log last.
+/// Moves the content of `complete` into `to`, the log last.
 fn finish(complete: &Path, to: &Path) -> Result<(), BackupError> {
     let mut names = entries(complete)?;
     names.sort_by_key(|name| name != "timers" && name != "config");

@@ -1,4 +1,4 @@
-//! The client for S3, from variables of the environment and from the files of a mounted Secret.
+//! The S3 client, configured by environment variables and by the files of a mounted Secret.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,21 +14,22 @@ use crate::manifest::checksum;
 
 /// Limit for the transfer of one object of [`crate::plan::MAX_PART`] bytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a failed request is repeated. Without credentials this is also the time until the
-/// error.
+/// How long a failed request is retried. Missing credentials are also reported only after this
+/// time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The variable that names the directory with the files. Unlike variables, they change while a
-/// container runs.
+/// The environment variable that names the directory with the settings files. Unlike variables,
+/// files can change while a container runs.
 const DIRECTORY_VARIABLE: &str = "ROCKETCTL_S3_DIR";
-/// The file with the certificates of private authorities, as cert-manager names it.
+/// The file with private CA certificates, as cert-manager names it.
 const AUTHORITIES: &str = "ca.crt";
 const PREFIX: &str = "AWS_";
 
-/// The values of `AWS_…` and of [`AUTHORITIES`]. It has no `Debug`, so that it gets into no log.
+/// The values of the `AWS_…` settings and of [`AUTHORITIES`]. The type does not implement `Debug`,
+/// so that credentials cannot be logged.
 pub(crate) struct S3Settings {
     values: BTreeMap<String, String>,
-    /// The directory is empty. Then a role of the machine must not be used instead, because
-    /// the endpoint may be missing, too.
+    /// The settings directory is empty. The client must then not fall back to the machine's IAM
+    /// role, because the endpoint may be missing, too.
     lacks_secret: bool,
 }
 
@@ -36,22 +37,27 @@ impl S3Settings {
     pub(crate) fn read() -> Result<Self, BackupError> {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let mut all: BTreeMap<_, _> = variables.filter(|(n, _)| n.starts_with(PREFIX)).collect();
+        let mut values: BTreeMap<_, _> = variables.filter(|(n, _)| n.starts_with(PREFIX)).collect();
+
         let mut lacks_secret = false;
         if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
             let files = read_files(Path::new(&directory));
             // The names of the kubelet's own entries begin with two dots.
             let mut entries = fs::read_dir(&directory).into_iter().flatten().flatten();
-            lacks_secret = entries.all(|own| own.file_name().to_string_lossy().starts_with(".."));
+            lacks_secret =
+                entries.all(|entry| entry.file_name().to_string_lossy().starts_with(".."));
             let files = files.map_err(BackupError::io("read", directory))?;
-            // A token belongs to one key.
+
+            // A session token belongs to one access key, so it is not combined with a key from a
+            // file.
             if files.contains_key("AWS_ACCESS_KEY_ID") {
-                all.remove("AWS_SESSION_TOKEN");
+                values.remove("AWS_SESSION_TOKEN");
             }
-            all.extend(files);
+            values.extend(files);
         }
+
         Ok(Self {
-            values: all,
+            values,
             lacks_secret,
         })
     }
@@ -61,8 +67,9 @@ impl S3Settings {
     }
 
     pub(crate) fn client(&self, url: &str) -> object_store::Result<AmazonS3> {
-        // Another part of the program may have installed it already.
+        // Another part of the program may have installed the crypto provider already.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+
         let mut roots = match self.values.get(AUTHORITIES) {
             Some(text) => Certificate::from_pem_bundle(text.as_bytes())?,
             None => Vec::new(),
@@ -72,10 +79,11 @@ impl S3Settings {
             let public = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
             roots.extend(public.filter_map(|root| Certificate::from_der(root).ok()));
         }
-        let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
-        let options = roots
-            .into_iter()
-            .fold(options, ClientOptions::with_root_certificate);
+
+        let options = roots.into_iter().fold(
+            ClientOptions::new().with_timeout(REQUEST_TIMEOUT),
+            ClientOptions::with_root_certificate,
+        );
         let retry = RetryConfig {
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
@@ -83,6 +91,7 @@ impl S3Settings {
         let mut builder = AmazonS3Builder::new()
             .with_client_options(options)
             .with_retry(retry);
+
         for (name, value) in &self.values {
             if name.starts_with("AWS_ENDPOINT") && value.starts_with("http://") {
                 builder = builder.with_allow_http(true);
@@ -91,29 +100,32 @@ impl S3Settings {
                 builder = builder.with_config(key, value);
             }
         }
+
         let builder = builder.with_url(url);
         let client = builder.clone().build()?;
         if self.values.contains_key("AWS_ACCESS_KEY_ID") {
             return Ok(client);
         }
-        let provider = ErrorTaggingCredentialProvider(
-            (!self.lacks_secret).then(|| Arc::clone(client.credentials())),
-        );
+
+        // Without a key the client asks for a role's credentials. Tag the errors of that request.
+        let provider =
+            RoleCredentialProvider((!self.lacks_secret).then(|| Arc::clone(client.credentials())));
         builder.with_credentials(Arc::new(provider)).build()
     }
 }
 
-/// No key is set, and the machine or pod has not got one for its role.
+/// No access key is set, and the machine or pod could not get credentials for its IAM role.
 #[derive(Debug, thiserror::Error)]
 #[error("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
 pub(crate) struct MissingS3Credentials(#[source] pub(crate) object_store::Error);
 
-/// Marks the errors of the library's provider, which have the same type as those of S3.
+/// Wraps the errors of `object_store`'s credential provider in [`MissingS3Credentials`], because
+/// they otherwise have the same type as S3 errors.
 #[derive(Debug)]
-struct ErrorTaggingCredentialProvider(Option<AwsCredentialProvider>);
+struct RoleCredentialProvider(Option<AwsCredentialProvider>);
 
 #[async_trait::async_trait]
-impl CredentialProvider for ErrorTaggingCredentialProvider {
+impl CredentialProvider for RoleCredentialProvider {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
@@ -131,7 +143,8 @@ impl CredentialProvider for ErrorTaggingCredentialProvider {
     }
 }
 
-/// A directory that does not exist has no files, like the volume of an optional Secret.
+/// Reads the settings files in a directory. A directory that does not exist counts as empty, like
+/// the volume of an optional Secret.
 fn read_files(directory: &Path) -> io::Result<BTreeMap<String, String>> {
     let mut files = BTreeMap::new();
     let entries = match fs::read_dir(directory) {

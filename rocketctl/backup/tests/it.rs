@@ -1,4 +1,5 @@
-//! Backups of a real store into memory. `tests/it/backup.rs` does the same with a broker.
+//! Tests that back up a real store to an in-memory object store. `tests/it/backup.rs` tests backups
+//! with a running broker.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
@@ -31,7 +32,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// A store, and an object store for its backups. Time is what the tests set.
+/// A message store, an object store for its backups, and a clock that the test sets.
 struct BackupFixture {
     dir: tempfile::TempDir,
     clock: Arc<ManualClock>,
@@ -54,7 +55,8 @@ impl BackupFixture {
         Self::open(tempfile::tempdir().unwrap(), config)
     }
 
-    /// The leader of a dledger group in this term, with the store that `dir` may have.
+    /// Opens the store in `dir`, which may already have data, as the leader of a dledger group in
+    /// this term.
     fn dledger(dir: tempfile::TempDir, term: u64) -> Self {
         let rig = Self::open(dir, |root| StoreConfig {
             commit_log_path: Some(root.join("dledger-n0")),
@@ -83,7 +85,7 @@ impl BackupFixture {
         }
     }
 
-    /// Stores this many messages, and a table that says how many there are.
+    /// Stores this many messages, and writes the total number of messages into a metadata table.
     fn send(&self, messages: i64) {
         let host = "10.0.0.1:10911".parse().unwrap();
         let queue = self.store.queue("T", 0).unwrap();
@@ -124,7 +126,8 @@ impl BackupFixture {
         created.uploaded_bytes
     }
 
-    /// Restores, and returns the range of the queue and the content of the table.
+    /// Restores a backup, and returns the offset range of the queue and the number in the metadata
+    /// table.
     async fn restore(&self, at: Option<i64>) -> Result<(i64, i64, i64), BackupError> {
         let root = self.dir.path().join("restored");
         let _ = fs::remove_dir_all(&root);
@@ -203,7 +206,7 @@ async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
         "{early:?}"
     );
 
-    // A new process continues with what is there.
+    // A restarted process continues from the existing backups.
     rig.source = BackupSourceStore::new(rig.dir.path().join("store"), None);
     rig.send(1);
     assert!(rig.back_up(500_000).await < 15_000);
@@ -250,7 +253,7 @@ async fn files_that_retention_deletes_remain_in_older_backups() {
     assert!(min > 10 && max == 100, "{min}");
     assert_eq!(rig.restore(Some(100_000)).await.unwrap().0, min);
 
-    // Messages that no backup has are gone. The backups before them are still there.
+    // Retention deletes messages before they are backed up. The earlier backups remain available.
     rig.send(100);
     let all = rig.store.written_offset() / SEGMENT;
     delete(2..all);
@@ -381,14 +384,14 @@ async fn an_interrupted_restore_is_no_store_until_it_is_complete() {
     restore(&rig.objects, &root, None, None).await.unwrap();
     assert!(has_store(&root).unwrap());
 
-    // The process ended while it moved everything to its place.
+    // Simulate a crash while the restored files were being moved into place.
     let complete = root.join("restored");
     fs::create_dir(&complete).unwrap();
     fs::rename(root.join("commitlog"), complete.join("commitlog")).unwrap();
     assert!(has_store(&root).unwrap());
     assert!(root.join("commitlog").exists() && !complete.exists());
 
-    // It ended while it wrote.
+    // Simulate a crash while the files were still being written.
     fs::rename(&root, rig.dir.path().join("restoring")).unwrap();
     fs::create_dir(&root).unwrap();
     fs::rename(rig.dir.path().join("restoring"), root.join("restoring")).unwrap();
@@ -405,7 +408,7 @@ async fn a_store_that_is_copied_again_is_saved_when_it_has_more_than_before() {
     let half = rig.store.written_offset();
     rig.send(50);
     rig.back_up(100_000).await;
-    // Only a part has been copied so far, or nothing.
+    // The store has replicated only half of the log so far, or none of it.
     for end in [half, 0] {
         rig.store.truncate_to(end).unwrap();
         let created = rig.source.back_up(&rig.objects, 200_000).await.unwrap();
@@ -414,7 +417,8 @@ async fn a_store_that_is_copied_again_is_saved_when_it_has_more_than_before() {
     assert_eq!(rig.restore(None).await.unwrap(), (0, 100, 100));
 }
 
-/// An empty store whose backup directory has two backups of another log, with 25 and 50 messages.
+/// Returns an empty store whose backup directory holds two backups of another log, with 25 and 50
+/// messages.
 async fn empty_successor() -> BackupFixture {
     let mut old = BackupFixture::new();
     for at in [100_000, 200_000] {
@@ -544,7 +548,7 @@ async fn a_truncated_slave_is_still_saved_and_does_not_hide_its_masters_longer_b
 
 #[tokio::test]
 async fn a_restored_dledger_group_continues_its_backups() {
-    /// Says that all entries are committed, as a member does.
+    /// Stores messages and marks all entries as committed, as a dledger member does.
     fn send(rig: &BackupFixture, messages: i64) {
         rig.send(messages);
         rig.store.advance_confirm(rig.store.written_offset());
@@ -573,7 +577,7 @@ async fn a_restored_dledger_group_continues_its_backups() {
     send(&old, 25);
     old.back_up(200_000).await;
 
-    // A member that has copied only a part so far.
+    // This member has replicated only part of the log so far.
     let mut behind = restored(&old, RestorePoint::Name("half".to_owned())).await;
     let created = behind.source.back_up(&old.objects, 300_000).await.unwrap();
     assert_eq!(
@@ -584,7 +588,7 @@ async fn a_restored_dledger_group_continues_its_backups() {
     let mut new = restored(&old, RestorePoint::Newest).await;
     let missing = old.find("commitlog/00000000000000000000").await;
     send(&new, 5);
-    // A member whose backups began after the restore.
+    // The backups of this member began only after the restore.
     let other = BackupRepository::from_store(old.memory.clone(), "other", "memory");
     let mut source = BackupSourceStore::new(new.dir.path().join("store"), None);
     source.back_up(&other, 400_000).await.unwrap();
@@ -648,7 +652,7 @@ async fn backups_in_a_directory_and_restored_files_are_for_their_owner_alone() {
     let mut rig = BackupFixture::new();
     let top = rig.dir.path().to_owned();
     let mode = |path: &str| fs::metadata(top.join(path)).unwrap().permissions().mode() & 0o777;
-    // The user has made these.
+    // The user has created these directories beforehand.
     for path in ["saved", "saved/objects"] {
         fs::create_dir(top.join(path)).unwrap();
         fs::set_permissions(top.join(path), fs::Permissions::from_mode(0o755)).unwrap();

@@ -2,13 +2,14 @@
 //! needs.
 //!
 //! There is one frame for each slot (a slot is one request in flight). Only the counter in the
-//! unique key changes with each request, and for pulls the offset. Signed requests are all made
+//! unique key changes with each request, and for pulls the offset. All signed requests are built
 //! before the measurement.
 
 use protocol::RemotingCommand;
 use remoting::signature::Credentials;
 
-/// Each message has a tag and a unique key, as from other producers.
+/// The start of every unique key. Each message has a tag and a unique key, like those of real
+/// producers.
 const UNIQ_KEY_PREFIX: &str = "7F00000100002A139A5518B4AAC2";
 
 /// A request frame. Its variable parts have a fixed length.
@@ -19,7 +20,8 @@ pub(crate) struct BenchRequestTemplate {
     born_timestamp_pos: Option<usize>,
     /// Position of the queue id, if it changes with each message, and the number of queues.
     queue_id_pos_and_count: Option<(usize, u32)>,
-    /// Position and count of the last digits of the message's number, if a property has them.
+    /// The position and the number of the digits that stand for the message's number, if a property
+    /// has them (see [`NUMBER`]).
     message_number_span: Option<(usize, usize)>,
 }
 
@@ -27,9 +29,10 @@ pub(crate) struct BenchRequestTemplate {
 /// one more digit.
 pub const NUMBER: &str = "###";
 
-/// Digits of a changing queue id. Leading zeros are valid for Java.
+/// The number of digits of a queue id that changes with each message. Java accepts leading zeros.
 const QUEUE_DIGITS: usize = 5;
 
+/// Encodes a frame. Returns its bytes, and the position of the header in them.
 fn frame(header: String, body: &[u8]) -> (Vec<u8>, usize) {
     let header_len = header.len();
     let mut bytes = Vec::with_capacity(8 + header_len + body.len());
@@ -40,7 +43,7 @@ fn frame(header: String, body: &[u8]) -> (Vec<u8>, usize) {
     (bytes, 8)
 }
 
-/// Appends a request whose `extFields` are these members of a JSON object.
+/// Appends a request to `out`. `fields` are the members of its JSON object `extFields`.
 pub(crate) fn write_request(
     out: &mut Vec<u8>,
     code: i32,
@@ -55,8 +58,9 @@ pub(crate) fn write_request(
     out.extend_from_slice(&frame(header, body).0);
 }
 
-/// Flags of a pull: the request has the subscription, and it may wait for messages.
+/// The pull flag that says that the request carries the subscription.
 const SUBSCRIPTION: u32 = 4;
+/// The pull flag that allows the broker to hold the request until messages arrive.
 const SUSPEND: u32 = 2;
 
 /// How a pull reads its queue.
@@ -68,7 +72,7 @@ pub(crate) struct PullFilterAndLongPollTimeout<'a> {
     pub(crate) long_poll_timeout_ms: u64,
 }
 
-/// Slots are numbered from here, so that every opaque has the same number of digits.
+/// The opaque of slot 0. It is large, so that every opaque has the same number of digits.
 pub(crate) const FIRST_OPAQUE: u32 = 1_000_000;
 
 impl BenchRequestTemplate {
@@ -77,18 +81,18 @@ impl BenchRequestTemplate {
         Self::send_to(topic, &queue.to_string(), slot, body)
     }
 
-    /// The same, with the next of `queues` queues for each message.
+    /// Like [`Self::send`], but each message goes to the next of `queues` queues.
     pub(crate) fn send_round_robin(topic: &str, queues: u32, slot: u32, body: &[u8]) -> Self {
         let zeros = "0".repeat(QUEUE_DIGITS);
         let template = Self::send_to(topic, &zeros, slot, body);
         let needle = format!(r#""e":"{zeros}""#);
-        let at = template
+        let queue_id_pos_and_count = template
             .bytes
             .windows(needle.len())
             .position(|part| part == needle.as_bytes())
-            .map(|at| (at + 5, queues));
+            .map(|position| (position + r#""e":""#.len(), queues));
         BenchRequestTemplate {
-            queue_id_pos_and_count: at,
+            queue_id_pos_and_count,
             ..template
         }
     }
@@ -104,35 +108,43 @@ impl BenchRequestTemplate {
             r#"{before_key}00000000\u0002WAIT\u0001true","j":"0","k":"false","m":"false"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
             FIRST_OPAQUE + slot
         );
-        let (bytes, at) = frame(header, body);
+
+        let (bytes, header_pos) = frame(header, body);
         BenchRequestTemplate {
             bytes,
-            unique_key_counter_pos: Some(at + before_key.len()),
+            unique_key_counter_pos: Some(header_pos + before_key.len()),
             pull_offset_pos: None,
-            born_timestamp_pos: Some(at + before_born.len()),
+            born_timestamp_pos: Some(header_pos + before_born.len()),
             queue_id_pos_and_count: None,
             message_number_span: None,
         }
     }
 
-    /// The same message with more properties, each as `name\u0001value\u0002`. See [`NUMBER`].
-    pub(crate) fn with_properties(self, more: &str, body: &[u8]) -> Self {
-        let escaped = more.replace('\u{1}', r"\u0001").replace('\u{2}', r"\u0002");
-        let longer = escaped.len();
-        let number_at = escaped.find(NUMBER).map(|at| {
-            let digits = escaped[at..].bytes().take_while(|b| *b == b'#');
-            (at, digits.count())
+    /// Adds properties to the message, each given as `name\u0001value\u0002`. See [`NUMBER`].
+    pub(crate) fn with_properties(self, properties: &str, body: &[u8]) -> Self {
+        let escaped = properties
+            .replace('\u{1}', r"\u0001")
+            .replace('\u{2}', r"\u0002");
+        let number_span = escaped.find(NUMBER).map(|start| {
+            let digits = escaped[start..].bytes().take_while(|b| *b == b'#');
+            (start, digits.count())
         });
-        let header = self.header();
-        let Some(at) = header.find("TAGS") else {
+
+        let old_header = self.header();
+        let Some(tags_pos) = old_header.find("TAGS") else {
             return self;
         };
-        let header = format!("{}{escaped}{}", &header[..at], &header[at..]);
+        let header = format!(
+            "{}{escaped}{}",
+            &old_header[..tags_pos],
+            &old_header[tags_pos..]
+        );
+
         BenchRequestTemplate {
             bytes: frame(header, body).0,
-            // The new properties are behind the time and the queue, and before the counter.
-            unique_key_counter_pos: self.unique_key_counter_pos.map(|at| at + longer),
-            message_number_span: number_at.map(|(n, digits)| (8 + at + n, digits)),
+            // The new properties come after the time and the queue, so only the counter moves.
+            unique_key_counter_pos: self.unique_key_counter_pos.map(|pos| pos + escaped.len()),
+            message_number_span: number_span.map(|(start, digits)| (8 + tags_pos + start, digits)),
             ..self
         }
     }
@@ -161,16 +173,17 @@ impl BenchRequestTemplate {
         queue: u32,
         slot: u32,
         count: u32,
-        by: &PullFilterAndLongPollTimeout<'_>,
+        options: &PullFilterAndLongPollTimeout<'_>,
     ) -> Self {
-        let (kind, subscription) = match by.filter {
+        let (kind, subscription) = match options.filter {
             Some(expression) => ("SQL92", expression),
             None => ("TAG", "*"),
         };
-        let (wait_ms, flag) = match by.long_poll_timeout_ms {
+        let (wait_ms, flag) = match options.long_poll_timeout_ms {
             0 => (0, SUBSCRIPTION),
             wait_ms => (wait_ms, SUBSCRIPTION | SUSPEND),
         };
+
         let before_offset = format!(
             r#"{{"code":11,"extFields":{{"commitOffset":"0","consumerGroup":"bench","expressionType":"{kind}","maxMsgNums":"{count}","queueId":"{queue}","queueOffset":""#
         );
@@ -179,11 +192,12 @@ impl BenchRequestTemplate {
             r#"{before_offset}000000000000","subVersion":"0","subscription":"{subscription}","suspendTimeoutMillis":"{wait_ms}","sysFlag":"{flag}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
             FIRST_OPAQUE + slot
         );
-        let (bytes, at) = frame(header, &[]);
+
+        let (bytes, header_pos) = frame(header, &[]);
         BenchRequestTemplate {
             bytes,
             unique_key_counter_pos: None,
-            pull_offset_pos: Some(at + before_offset.len()),
+            pull_offset_pos: Some(header_pos + before_offset.len()),
             born_timestamp_pos: None,
             queue_id_pos_and_count: None,
             message_number_span: None,
@@ -197,22 +211,22 @@ impl BenchRequestTemplate {
             r#"{before_born}0000000000000","consumerGroup":"{group}","exp":"*","expType":"TAG","initMode":"0","invisibleTime":"{INVISIBLE_MS}","maxMsgNums":"{count}","order":"false","pollTime":"1000","queueId":"-1","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,
             FIRST_OPAQUE + slot
         );
-        let (bytes, at) = frame(header, &[]);
+        let (bytes, header_pos) = frame(header, &[]);
         BenchRequestTemplate {
             bytes,
             unique_key_counter_pos: None,
             pull_offset_pos: None,
-            born_timestamp_pos: Some(at + before_born.len()),
+            born_timestamp_pos: Some(header_pos + before_born.len()),
             queue_id_pos_and_count: None,
             message_number_span: None,
         }
     }
 
-    /// So many different requests, signed by a user. They are sent in turns, so that signing costs
-    /// nothing meanwhile.
+    /// Builds `count` different requests, signed with `credentials`. They are sent in turn, so that
+    /// signing costs nothing during the measurement.
     pub(crate) fn signed(
         mut self,
-        by: &Credentials,
+        credentials: &Credentials,
         count: u64,
         now_ms: u64,
     ) -> serde_json::Result<Vec<Vec<u8>>> {
@@ -221,72 +235,83 @@ impl BenchRequestTemplate {
                 self.write(counter, 0, now_ms + counter, &mut Vec::new());
                 let header = self.header();
                 let body = self.bytes[8 + header.len()..].to_vec();
-                let read: serde_json::Value = serde_json::from_str(&header)?;
+
+                // Sign a command that has the same fields and body.
+                let header_json: serde_json::Value = serde_json::from_str(&header)?;
                 let mut request = RemotingCommand::request(0).with_body(body.clone());
-                for (name, value) in read["extFields"].as_object().into_iter().flatten() {
+                for (name, value) in header_json["extFields"].as_object().into_iter().flatten() {
                     request = request.with_ext(name, value.as_str().unwrap_or_default());
                 }
-                by.sign(&mut request);
-                let more = ["AccessKey", "Signature"].map(|name| {
+                credentials.sign(&mut request);
+
+                // Insert the two fields of the signature at the start of `extFields`.
+                let signature_fields = ["AccessKey", "Signature"].map(|name| {
                     let value = request.ext_fields.get(name).map_or("", |value| value);
                     format!(r#""{name}":"{value}","#)
                 });
-                let fields = r#""extFields":{"#;
-                let header = header.replacen(fields, &format!("{fields}{}", more.concat()), 1);
-                Ok(frame(header, &body).0)
+                let fields_start = r#""extFields":{"#;
+                let signed_header = header.replacen(
+                    fields_start,
+                    &format!("{fields_start}{}", signature_fields.concat()),
+                    1,
+                );
+                Ok(frame(signed_header, &body).0)
             })
             .collect()
     }
 
     /// Appends the frame to `out` with its variable parts filled in.
     pub(crate) fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
-        if let Some(at) = self.unique_key_counter_pos {
-            hex(&mut self.bytes[at..at + 8], counter);
+        if let Some(position) = self.unique_key_counter_pos {
+            hex(&mut self.bytes[position..position + 8], counter);
         }
-        if let Some((at, queues)) = self.queue_id_pos_and_count {
+        if let Some((position, queues)) = self.queue_id_pos_and_count {
             let queue = counter % u64::from(queues);
-            decimal(&mut self.bytes[at..at + QUEUE_DIGITS], queue);
+            decimal(&mut self.bytes[position..position + QUEUE_DIGITS], queue);
         }
-        if let Some((at, digits)) = self.message_number_span {
-            decimal(&mut self.bytes[at..at + digits], counter);
+        if let Some((position, digits)) = self.message_number_span {
+            decimal(&mut self.bytes[position..position + digits], counter);
         }
-        if let Some(at) = self.pull_offset_pos {
-            decimal(&mut self.bytes[at..at + 12], offset);
+        if let Some(position) = self.pull_offset_pos {
+            decimal(&mut self.bytes[position..position + 12], offset);
         }
-        if let Some(at) = self.born_timestamp_pos {
-            decimal(&mut self.bytes[at..at + 13], now_ms);
+        if let Some(position) = self.born_timestamp_pos {
+            decimal(&mut self.bytes[position..position + 13], now_ms);
         }
         out.extend_from_slice(&self.bytes);
     }
 }
 
-/// Popped messages stay on lease for this time.
+/// The invisible time of popped messages.
 const INVISIBLE_MS: u64 = 1_800_000;
 
-/// Appends an ACK_MESSAGE (200051) for each message of this response to a pop. Returns their
-/// number.
+/// Appends to `out` an ACK_MESSAGE (200051) for each message in the response to a pop. Returns the
+/// number of messages.
 pub(crate) fn acknowledge(
     popped: &BenchResponseView<'_>,
     topic: &str,
     group: &str,
     out: &mut Vec<u8>,
 ) -> u64 {
-    let starts = popped.text("startOffsetInfo").unwrap_or_default();
-    let start_of = |queue: u32| {
-        starts
+    // An entry of `startOffsetInfo` has the queue id in its second field, and the start offset in
+    // its third.
+    let start_offsets = popped.text("startOffsetInfo").unwrap_or_default();
+    let start_offset_of = |queue: u32| {
+        start_offsets
             .split(';')
             .map(|entry| entry.split(' ').skip(1))
             .find_map(|mut entry| {
-                let is_it = entry.next()?.parse() == Ok(queue);
-                is_it.then_some(entry.next()?)
+                let is_this_queue = entry.next()?.parse() == Ok(queue);
+                is_this_queue.then_some(entry.next()?)
             })
     };
     let number = |name| popped.field(name).unwrap_or(0);
-    let time = number("popTime");
-    let revive = number("reviveQid");
+    let pop_time = number("popTime");
+    let revive_queue_id = number("reviveQid");
+
     let mut rest = popped.body;
-    let mut messages = 0;
-    // The queue is at byte 12 of a record, and the offset in it at byte 20.
+    let mut message_count = 0;
+    // A record starts with its size. The queue id is at byte 12, and the queue offset at byte 20.
     while let Some(((size, queue), offset)) = rest
         .first_chunk::<4>()
         .zip(rest.get(12..).and_then(|part| part.first_chunk::<4>()))
@@ -294,18 +319,20 @@ pub(crate) fn acknowledge(
     {
         let queue = u32::from_be_bytes(*queue);
         let offset = u64::from_be_bytes(*offset);
-        let start = start_of(queue).unwrap_or("0");
+        let start = start_offset_of(queue).unwrap_or("0");
+
         let header = format!(
-            r#"{{"code":200051,"extFields":{{"consumerGroup":"{group}","extraInfo":"{start} {time} {INVISIBLE_MS} {revive} 0 bench {queue} {offset}","offset":"{offset}","queueId":"{queue}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,
+            r#"{{"code":200051,"extFields":{{"consumerGroup":"{group}","extraInfo":"{start} {pop_time} {INVISIBLE_MS} {revive_queue_id} 0 bench {queue} {offset}","offset":"{offset}","queueId":"{queue}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,
             FIRST_OPAQUE + popped.request_slot_index
         );
         out.extend_from_slice(&frame(header, &[]).0);
-        messages += 1;
+
+        message_count += 1;
         rest = rest
             .get(u32::from_be_bytes(*size) as usize..)
             .unwrap_or_default();
     }
-    messages
+    message_count
 }
 
 /// Appends the END_TRANSACTION (37) request that commits the half message of this response. Returns
@@ -348,8 +375,8 @@ pub(crate) struct BenchResponseView<'a> {
 }
 
 impl<'a> BenchResponseView<'a> {
-    /// Takes one answer off the beginning of `bytes`, with its length; `None` if it is not complete
-    /// yet.
+    /// Parses the response at the start of `bytes`, and returns it with its length. Returns `None`
+    /// if the response is not complete yet.
     pub(crate) fn take(bytes: &'a [u8]) -> anyhow::Result<Option<(Self, usize)>> {
         let Some(length) = bytes.first_chunk::<4>() else {
             return Ok(None);
@@ -357,24 +384,27 @@ impl<'a> BenchResponseView<'a> {
         let length = u32::from_be_bytes(*length) as usize;
         anyhow::ensure!(
             (4..=64 << 20).contains(&length),
-            "an answer claims {length} bytes"
+            "a response has the invalid length of {length} bytes"
         );
         let Some(frame) = bytes.get(4..4 + length) else {
             return Ok(None);
         };
+
         let header_len = u32::from_be_bytes([0, frame[1], frame[2], frame[3]]) as usize;
-        anyhow::ensure!(frame[0] == 0, "the answer is not JSON-headed");
+        anyhow::ensure!(frame[0] == 0, "the response does not have a JSON header");
         let Some(header) = frame.get(4..4 + header_len) else {
-            anyhow::bail!("an answer's header exceeds its frame")
+            anyhow::bail!("a response's header exceeds its frame")
         };
+
         let code = number(header, b"\"code\":").unwrap_or(-1) as i32;
         let opaque = number(header, b"\"opaque\":").unwrap_or(0);
         let slot = u32::try_from(opaque)
             .ok()
             .and_then(|o| o.checked_sub(FIRST_OPAQUE));
         let Some(slot) = slot else {
-            anyhow::bail!("an answer without a request: opaque {opaque}")
+            anyhow::bail!("a response without a request: opaque {opaque}")
         };
+
         Ok(Some((
             BenchResponseView {
                 code,
@@ -392,19 +422,21 @@ impl<'a> BenchResponseView<'a> {
 
     fn text(&self, name: &str) -> Option<&str> {
         let key = format!("\"{name}\":\"");
-        let at = self
+        let key_pos = self
             .header
             .windows(key.len())
             .position(|w| w == key.as_bytes())?;
-        let value = self.header[at + key.len()..].split(|b| *b == b'"').next()?;
+        let value = self.header[key_pos + key.len()..]
+            .split(|b| *b == b'"')
+            .next()?;
         std::str::from_utf8(value).ok()
     }
 
     /// Position of the message in the log, which is in the last 16 digits of its id.
     fn position(&self) -> Option<u64> {
         let key = b"\"msgId\":\"";
-        let at = self.header.windows(key.len()).position(|w| w == key)? + key.len();
-        let id = self.header[at..].split(|b| *b == b'"').next()?;
+        let id_pos = self.header.windows(key.len()).position(|w| w == key)? + key.len();
+        let id = self.header[id_pos..].split(|b| *b == b'"').next()?;
         let digits = std::str::from_utf8(id.last_chunk::<16>()?).ok()?;
         u64::from_str_radix(digits, 16).ok()
     }
@@ -418,7 +450,7 @@ impl<'a> BenchResponseView<'a> {
         })
     }
 
-    /// Their number.
+    /// The number of complete messages in the body of a pull.
     pub(crate) fn records(&self) -> u64 {
         self.each_record().count() as u64
     }
@@ -428,6 +460,7 @@ impl<'a> BenchResponseView<'a> {
     }
 }
 
+/// The decimal number that follows `key` in a JSON header.
 fn number(header: &[u8], key: &[u8]) -> Option<i64> {
     let at = header.windows(key.len()).position(|w| w == key)? + key.len();
     let rest = &header[at..];

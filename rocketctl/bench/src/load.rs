@@ -1,9 +1,9 @@
 //! Puts load on one broker: many connections with several requests in flight, in one thread with
 //! one epoll, so that the generator itself needs little CPU time.
 //!
-//! In a closed loop each response is followed by the next request. In an open loop requests are due
-//! at fixed times, and the latency counts from that time and not from the actual send (no
-//! coordinated omission).
+//! In a closed loop, each response is followed by the next request. In an open loop, requests are
+//! due at fixed times, and latency is measured from that time rather than from the actual send,
+//! which avoids coordinated omission.
 
 mod grpc;
 mod pubsub;
@@ -13,7 +13,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use hdrhistogram::Histogram;
 use remoting::signature::Credentials;
 use rustix::event::{Timespec, epoll};
@@ -35,9 +35,10 @@ use crate::socket::{self, BufferedConnection};
 pub(crate) const DRAIN: Duration = Duration::from_secs(10);
 /// Identifies the events of the timer of an open loop. Connections are numbered from 0.
 const TICK: u64 = u64::MAX;
-/// Responses to a pull: there is no message behind the offset (PULL_NOT_FOUND), or the filter
-/// accepted none of those that the broker looked at (PULL_RETRY_IMMEDIATELY).
+/// The response code of a pull that found no message at its offset (PULL_NOT_FOUND).
 const QUEUE_END: i32 = 19;
+/// The response code of a pull whose filter matched none of the messages that the broker scanned
+/// (PULL_RETRY_IMMEDIATELY).
 const NO_MATCH: i32 = 20;
 /// If an open loop sends later than due by more than this share of the measured latency, the result
 /// is invalid.
@@ -72,7 +73,7 @@ pub struct BenchWorkload {
     pub broker: SocketAddr,
     /// Clients send or pop with gRPC, at this address.
     pub grpc: Option<SocketAddr>,
-    /// Sends go to many topics, on which these consumers wait.
+    /// If set, sends go to many topics, on which these consumers wait.
     pub subscribers: Option<BenchSubscribers>,
     /// How many popped messages one gRPC call acknowledges. Stock clients make a call for each.
     pub acks_per_call: usize,
@@ -87,13 +88,14 @@ pub struct BenchWorkload {
     /// Properties that messages have besides tag and key, each as `name\u{1}value\u{2}`. In a
     /// value, [`NUMBER`] stands for the last three digits of the message's number.
     pub properties: String,
-    /// An SQL92 expression for pulls. Then all messages count that the broker has looked at.
+    /// An SQL92 expression for pulls. If it is set, every message that the broker has scanned is
+    /// counted, whether it matches or not.
     pub filter: Option<String>,
-    /// Requests per second in all; `None` means a closed loop.
+    /// The total rate of requests over all connections. `None` means a closed loop.
     pub requests_per_second: Option<f64>,
     pub warmup: Duration,
     pub duration: Duration,
-    /// The measurement ends early when it has counted so many messages, or a failure.
+    /// The measurement ends early after this many messages, or after a failure.
     pub message_limit: Option<u64>,
     /// Processes whose CPU time is divided by the number of messages.
     pub broker_pids: Vec<u32>,
@@ -143,8 +145,8 @@ pub fn accepts_sends(broker: SocketAddr) -> bool {
     .is_ok_and(|report| report.messages > 0 && report.failures == 0)
 }
 
-/// Lets a pull wait at the end of each queue of a topic. The broker has accepted all of them when
-/// this returns; they wait until the connection is closed, or `wait` has passed.
+/// Starts a long poll at the end of each queue of a topic. When this returns, the broker has
+/// accepted all of them. They wait until the returned connection is closed, or `wait` has passed.
 pub fn waiting_pulls(
     broker: SocketAddr,
     topic: &str,
@@ -152,15 +154,23 @@ pub fn waiting_pulls(
     wait: Duration,
 ) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(broker)?;
+
     let mut requests = Vec::new();
-    let waiting = PullFilterAndLongPollTimeout {
+    let long_poll = PullFilterAndLongPollTimeout {
         filter: None,
         long_poll_timeout_ms: wait.as_millis() as u64,
     };
     for queue in 0..queues {
-        BenchRequestTemplate::pull(topic, queue, queue, 32, &waiting).write(0, 0, 0, &mut requests);
+        BenchRequestTemplate::pull(topic, queue, queue, 32, &long_poll).write(
+            0,
+            0,
+            0,
+            &mut requests,
+        );
     }
-    // This one is answered at once, and a connection's requests are served in their order.
+
+    // One more pull, which does not wait. A connection's requests are served in order, so its
+    // response shows that the others were accepted.
     BenchRequestTemplate::pull(
         topic,
         0,
@@ -170,12 +180,13 @@ pub fn waiting_pulls(
     )
     .write(0, 0, 0, &mut requests);
     stream.write_all(&requests)?;
+
     let mut responses = Vec::new();
     loop {
-        let mut some = [0; 4096];
-        let got = stream.read(&mut some)?;
-        ensure!(got > 0, "the broker closed the connection");
-        responses.extend_from_slice(&some[..got]);
+        let mut buffer = [0; 4096];
+        let byte_count = stream.read(&mut buffer)?;
+        ensure!(byte_count > 0, "the broker closed the connection");
+        responses.extend_from_slice(&buffer[..byte_count]);
         if let Some((response, _)) = BenchResponseView::take(&responses)? {
             ensure!(
                 response.request_slot_index == queues,
@@ -187,6 +198,7 @@ pub fn waiting_pulls(
     }
 }
 
+/// The total CPU time of these processes in seconds, or `None` if there are none.
 pub(crate) fn cpu_of(pids: &[u32]) -> Result<Option<f64>> {
     if pids.is_empty() {
         return Ok(None);
@@ -210,7 +222,7 @@ pub struct BenchLoadReport {
     pub p99_ms: f64,
     pub p999_ms: f64,
     pub max_ms: f64,
-    /// From the time at which a send was due until a subscriber has its message.
+    /// The median time from when a send was due until a subscriber has received its message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivery_p50_ms: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -225,33 +237,69 @@ pub struct BenchLoadReport {
     pub first_failure: Option<String>,
 }
 
-struct BenchInFlightRequestSlot {
-    template: BenchTemplateOrPresignedFrames,
+/// The state of one request in flight.
+struct RequestSlot {
+    template: SlotRequests,
     scheduled_send_at: Instant,
-    /// Popped messages, and how many of their acknowledgements are not answered yet.
-    popped_and_unacked_counts: (u64, u64),
+    /// The number of messages that the last pop returned.
+    popped_count: u64,
+    /// The number of acknowledgements of these messages that have no response yet.
+    pending_ack_count: u64,
+}
+
+impl RequestSlot {
+    /// Continues an operation that consists of several requests, by appending the acknowledgements
+    /// of a pop or the commit of a transaction to `out`. Returns whether the slot still waits for
+    /// responses.
+    #[inline]
+    fn follow_up(
+        &mut self,
+        load: &BenchWorkload,
+        response: &BenchResponseView<'_>,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        if response.code != 0 {
+            return false;
+        }
+
+        match load.kind {
+            BenchWorkloadKind::Pop {
+                acknowledge: true, ..
+            } => {
+                if self.pending_ack_count > 0 {
+                    self.pending_ack_count -= 1;
+                    return self.pending_ack_count > 0;
+                }
+                self.popped_count = acknowledge(response, &load.topic, &load.consumer_group, out);
+                self.pending_ack_count = self.popped_count;
+                true
+            }
+            BenchWorkloadKind::Transactions { .. } => end_transaction(response, out),
+            _ => false,
+        }
+    }
 }
 
 /// The requests of a slot.
-enum BenchTemplateOrPresignedFrames {
-    /// One after the other is made of this frame.
+enum SlotRequests {
+    /// Each request is built from this template.
     Made(BenchRequestTemplate),
-    /// These are sent in turns.
+    /// Frames that were signed in advance, and are sent in turn.
     Signed(Vec<Vec<u8>>),
 }
 
-impl BenchTemplateOrPresignedFrames {
+impl SlotRequests {
     fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
         match self {
             Self::Made(template) => template.write(counter, offset, now_ms, out),
-            Self::Signed(all) => out.extend_from_slice(&all[counter as usize % all.len()]),
+            Self::Signed(frames) => out.extend_from_slice(&frames[counter as usize % frames.len()]),
         }
     }
 }
 
 struct LoadGeneratorConnection {
     io: BufferedConnection,
-    slots: Vec<BenchInFlightRequestSlot>,
+    slots: Vec<RequestSlot>,
     idle_slots: Vec<u32>,
     pull_offset: u64,
 }
@@ -265,9 +313,9 @@ pub(crate) struct LoadGeneratorStats {
 }
 
 impl LoadGeneratorStats {
-    /// Notes the end of a request: the number of messages, or why there are none.
-    pub(crate) fn add(&mut self, done: Result<u64>, micros: u64) {
-        match done {
+    /// Records a finished request: its number of messages and its latency, or its error.
+    pub(crate) fn add(&mut self, result: Result<u64>, micros: u64) {
+        match result {
             Ok(messages) => {
                 self.messages += messages;
                 self.latency.saturating_record(micros.max(1));
@@ -294,86 +342,19 @@ impl LoadGeneratorStats {
     }
 }
 
+/// Runs a workload, and reports what was measured after its warm-up.
 pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
-    if let Some(at) = load.grpc {
-        return grpc::run(load, at);
+    if let Some(address) = load.grpc {
+        return grpc::run(load, address);
     }
     if let Some(subscribers) = load.subscribers {
         return pubsub::run(load, subscribers);
     }
-    let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-    let body = vec![
-        b'x';
-        match load.kind {
-            BenchWorkloadKind::Send { body_size }
-            | BenchWorkloadKind::Transactions { body_size } => body_size,
-            BenchWorkloadKind::Pull { .. } | BenchWorkloadKind::Pop { .. } => 0,
-        }
-    ];
-    let tls = load.tls.then(socket::encrypted).transpose()?;
-    let mut connections = Vec::with_capacity(load.connections);
-    for n in 0..load.connections {
-        let io = BufferedConnection::connect(load.broker, tls.as_ref(), &poll, n)?;
-        let queue = n as u32 % load.queues;
-        let slots = (0..load.in_flight_per_connection as u32)
-            .map(|slot| {
-                let template = match load.kind {
-                    BenchWorkloadKind::Send { .. } if load.rotates_queues => {
-                        BenchRequestTemplate::send_round_robin(
-                            &load.topic,
-                            load.queues,
-                            slot,
-                            &body,
-                        )
-                    }
-                    BenchWorkloadKind::Send { .. } => {
-                        BenchRequestTemplate::send(&load.topic, queue, slot, &body)
-                    }
-                    BenchWorkloadKind::Pull { count } => {
-                        let by = PullFilterAndLongPollTimeout {
-                            filter: load.filter.as_deref(),
-                            long_poll_timeout_ms: 0,
-                        };
-                        BenchRequestTemplate::pull(&load.topic, queue, slot, count, &by)
-                    }
-                    BenchWorkloadKind::Transactions { .. } => {
-                        BenchRequestTemplate::half_message(&load.topic, queue, slot, &body)
-                    }
-                    BenchWorkloadKind::Pop { count, .. } => {
-                        BenchRequestTemplate::pop(&load.topic, &load.consumer_group, slot, count)
-                    }
-                };
-                let template = match &load.properties[..] {
-                    "" => template,
-                    more => template.with_properties(more, &body),
-                };
-                let template = match &load.signed_by {
-                    Some(user) => BenchTemplateOrPresignedFrames::Signed(template.signed(
-                        user,
-                        SIGNED,
-                        unix_ms(),
-                    )?),
-                    None => BenchTemplateOrPresignedFrames::Made(template),
-                };
-                Ok(BenchInFlightRequestSlot {
-                    template,
-                    scheduled_send_at: Instant::now(),
-                    popped_and_unacked_counts: (0, 0),
-                })
-            })
-            .collect::<Result<_>>()?;
-        connections.push(LoadGeneratorConnection {
-            io,
-            slots,
-            idle_slots: (0..load.in_flight_per_connection as u32).rev().collect(),
-            pull_offset: 0,
-        });
-    }
 
-    let began = Instant::now();
+    let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+    let connections = connect_all(load, &poll)?;
+    let started_at = Instant::now();
     let (schedule, timer) = pace(&poll, load)?.unzip();
-    let measure_from = began + load.warmup;
-    let mut stop_at = measure_from + load.duration;
     let mut generator = LoadGenerator {
         workload: load,
         epoll: poll,
@@ -382,78 +363,113 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
         schedule,
         next_connection: 0,
     };
-    let mut tally = LoadGeneratorStats::new()?;
-    let mut measured: Option<(Instant, f64, Option<f64>)> = None;
-    let own = std::process::id();
-    let mut events = Vec::with_capacity(load.connections);
+    generator.measure(started_at, timer.as_ref())
+}
 
-    if load.requests_per_second.is_none() {
-        for n in 0..generator.connections.len() {
-            generator.refill(n, began)?;
+/// Opens the connections of a workload, each with the requests of its slots.
+fn connect_all(load: &BenchWorkload, poll: &OwnedFd) -> Result<Vec<LoadGeneratorConnection>> {
+    let body_size = match load.kind {
+        BenchWorkloadKind::Send { body_size } | BenchWorkloadKind::Transactions { body_size } => {
+            body_size
         }
-    }
-    let mut finished = None;
-    loop {
-        let now = Instant::now();
-        if measured.is_none() && now >= measure_from {
-            measured = Some((now, process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?));
-            tally = LoadGeneratorStats::new()?;
-        }
-        if measured.is_some() && finished.is_none() && tally.has_reached(load.message_limit) {
-            stop_at = now;
-        }
-        if finished.is_none() && now >= stop_at {
-            let Some((from, own_cpu, broker_cpu)) = measured else {
-                bail!("nothing was measured")
-            };
-            let broker = cpu_of(&load.broker_pids)?
-                .zip(broker_cpu)
-                .map(|(after, before)| after - before);
-            finished = Some((
-                now - from,
-                process::cpu_seconds(own)? - own_cpu,
-                broker,
-                std::mem::replace(&mut tally, LoadGeneratorStats::new()?),
-            ));
-        }
-        if finished.is_some() && (generator.in_flight() == 0 || now > stop_at + DRAIN) {
-            break;
-        }
-        let timeout = if finished.is_some() {
-            Duration::from_millis(50)
-        } else {
-            generator.send_due(now, &mut tally)?;
-            if measured.is_none() {
-                measure_from
-            } else {
-                stop_at
-            }
-            .saturating_duration_since(now)
-        };
-        events.clear();
-        match epoll::wait(
-            &generator.epoll,
-            rustix::buffer::spare_capacity(&mut events),
-            Some(&timespec(timeout)),
-        ) {
-            Ok(_) => {}
-            Err(rustix::io::Errno::INTR) => continue,
-            Err(e) => return Err(e.into()),
-        }
-        for event in &events {
-            match (event.data.u64(), &timer) {
-                (TICK, Some(timer)) => {
-                    rustix::io::read(timer, &mut [0u8; 8])?;
-                }
-                (n, _) => generator.serve(n as usize, &mut tally, finished.is_none())?,
-            }
-        }
-    }
-
-    let Some((elapsed, client_cpu, broker_cpu, tally)) = finished else {
-        bail!("nothing was measured")
+        BenchWorkloadKind::Pull { .. } | BenchWorkloadKind::Pop { .. } => 0,
     };
-    Ok(report(load, elapsed, client_cpu, broker_cpu, &tally))
+    let body = vec![b'x'; body_size];
+    let tls = load.tls.then(socket::encrypted).transpose()?;
+    let slot_count = load.in_flight_per_connection as u32;
+
+    let mut connections = Vec::with_capacity(load.connections);
+    for index in 0..load.connections {
+        let io = BufferedConnection::connect(load.broker, tls.as_ref(), poll, index)?;
+        let queue = index as u32 % load.queues;
+        let slots = (0..slot_count)
+            .map(|slot| new_slot(load, queue, slot, &body))
+            .collect::<Result<_>>()?;
+        connections.push(LoadGeneratorConnection {
+            io,
+            slots,
+            idle_slots: (0..slot_count).rev().collect(),
+            pull_offset: 0,
+        });
+    }
+    Ok(connections)
+}
+
+/// Prepares the requests of one slot of a connection that uses `queue`.
+fn new_slot(load: &BenchWorkload, queue: u32, slot: u32, body: &[u8]) -> Result<RequestSlot> {
+    let mut template = match load.kind {
+        BenchWorkloadKind::Send { .. } if load.rotates_queues => {
+            BenchRequestTemplate::send_round_robin(&load.topic, load.queues, slot, body)
+        }
+        BenchWorkloadKind::Send { .. } => {
+            BenchRequestTemplate::send(&load.topic, queue, slot, body)
+        }
+        BenchWorkloadKind::Pull { count } => {
+            let options = PullFilterAndLongPollTimeout {
+                filter: load.filter.as_deref(),
+                long_poll_timeout_ms: 0,
+            };
+            BenchRequestTemplate::pull(&load.topic, queue, slot, count, &options)
+        }
+        BenchWorkloadKind::Transactions { .. } => {
+            BenchRequestTemplate::half_message(&load.topic, queue, slot, body)
+        }
+        BenchWorkloadKind::Pop { count, .. } => {
+            BenchRequestTemplate::pop(&load.topic, &load.consumer_group, slot, count)
+        }
+    };
+    if !load.properties.is_empty() {
+        template = template.with_properties(&load.properties, body);
+    }
+
+    let requests = match &load.signed_by {
+        Some(user) => SlotRequests::Signed(template.signed(user, SIGNED, unix_ms())?),
+        None => SlotRequests::Made(template),
+    };
+    Ok(RequestSlot {
+        template: requests,
+        scheduled_send_at: Instant::now(),
+        popped_count: 0,
+        pending_ack_count: 0,
+    })
+}
+
+/// The CPU time that the generator and the brokers have used up to an instant, in seconds.
+#[derive(Clone, Copy)]
+struct CpuSample {
+    taken_at: Instant,
+    client_cpu: f64,
+    broker_cpu: Option<f64>,
+}
+
+impl CpuSample {
+    fn take(load: &BenchWorkload, now: Instant) -> Result<Self> {
+        Ok(Self {
+            taken_at: now,
+            client_cpu: process::cpu_seconds(std::process::id())?,
+            broker_cpu: cpu_of(&load.broker_pids)?,
+        })
+    }
+
+    /// The report of a measurement that began with this sample and ends at `now`.
+    fn report_until(
+        self,
+        now: Instant,
+        load: &BenchWorkload,
+        stats: &LoadGeneratorStats,
+    ) -> Result<BenchLoadReport> {
+        let broker_cpu = cpu_of(&load.broker_pids)?
+            .zip(self.broker_cpu)
+            .map(|(after, before)| after - before);
+        let client_cpu = process::cpu_seconds(std::process::id())? - self.client_cpu;
+        Ok(report(
+            load,
+            now - self.taken_at,
+            client_cpu,
+            broker_cpu,
+            stats,
+        ))
+    }
 }
 
 /// The results of a measurement.
@@ -462,37 +478,41 @@ pub(crate) fn report(
     elapsed: Duration,
     client_cpu: f64,
     broker_cpu: Option<f64>,
-    tally: &LoadGeneratorStats,
+    stats: &LoadGeneratorStats,
 ) -> BenchLoadReport {
     let seconds = elapsed.as_secs_f64();
-    let ms = |q: f64| tally.latency.value_at_quantile(q) as f64 / 1000.0;
+    let latency_ms = |quantile: f64| stats.latency.value_at_quantile(quantile) as f64 / 1000.0;
     let client_cores = client_cpu / seconds;
     let lateness = load
         .requests_per_second
-        .map(|_| tally.send_schedule_delay.value_at_quantile(0.99) as f64 / 1000.0);
+        .map(|_| stats.send_schedule_delay.value_at_quantile(0.99) as f64 / 1000.0);
+
     BenchLoadReport {
         connections: load.connections,
         window: load.in_flight_per_connection,
         seconds,
-        messages: tally.messages,
-        failures: tally.failures,
-        messages_per_second: tally.messages as f64 / seconds,
-        p50_ms: ms(0.5),
-        p99_ms: ms(0.99),
-        p999_ms: ms(0.999),
-        max_ms: tally.latency.max() as f64 / 1000.0,
+        messages: stats.messages,
+        failures: stats.failures,
+        messages_per_second: stats.messages as f64 / seconds,
+        p50_ms: latency_ms(0.5),
+        p99_ms: latency_ms(0.99),
+        p999_ms: latency_ms(0.999),
+        max_ms: stats.latency.max() as f64 / 1000.0,
         delivery_p50_ms: None,
         delivery_p99_ms: None,
-        broker_cpu_us_per_message: broker_cpu
-            .filter(|_| tally.messages > 0)
-            .map(|s| s * 1e6 / tally.messages as f64),
+        broker_cpu_us_per_message: match broker_cpu {
+            Some(cpu_seconds) if stats.messages > 0 => {
+                Some(cpu_seconds * 1e6 / stats.messages as f64)
+            }
+            _ => None,
+        },
         client_cores,
         lateness_p99_ms: lateness,
         void: match lateness {
-            Some(lateness) => lateness > ms(0.99) * MAX_LATENESS,
+            Some(lateness) => lateness > latency_ms(0.99) * MAX_LATENESS,
             None => client_cores > CLIENT_CORE_LIMIT,
         },
-        first_failure: tally.first_failure.clone(),
+        first_failure: stats.first_failure.clone(),
     }
 }
 
@@ -504,11 +524,13 @@ struct SendSchedule {
 }
 
 impl SendSchedule {
-    /// Also returns a timer that fires each time a request is due. Timeouts of `epoll` and of tokio
-    /// cannot be used, because they are whole milliseconds.
+    /// Starts a schedule of `rate` requests per second. Also returns a timer that fires each time a
+    /// request is due. The timeouts of `epoll` and tokio cannot be used, because they are whole
+    /// milliseconds.
     fn start(rate: f64) -> Result<(Self, OwnedFd)> {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
         let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
+
         let gap = Duration::from_secs_f64(1.0 / rate);
         let schedule = Self {
             next_number: 0,
@@ -516,19 +538,25 @@ impl SendSchedule {
             next_due: Instant::now() + gap,
             gap,
         };
-        let each = Itimerspec {
+
+        let timer_spec = Itimerspec {
             it_interval: timespec(gap),
             it_value: timespec(gap),
         };
-        timerfd_settime(&timer, TimerfdTimerFlags::empty(), &each)?;
+        timerfd_settime(&timer, TimerfdTimerFlags::empty(), &timer_spec)?;
         Ok((schedule, timer))
     }
 
     /// Takes the number and the time of the next request, if it is due.
     fn next_due(&mut self, now: Instant) -> Option<(u32, Instant)> {
-        let next = (self.next_due <= now).then_some((self.next_number, self.next_due))?;
-        (self.next_number, self.next_due) = (next.0.wrapping_add(1), next.1 + self.gap);
-        Some(next)
+        if self.next_due > now {
+            return None;
+        }
+
+        let request = (self.next_number, self.next_due);
+        self.next_number = self.next_number.wrapping_add(1);
+        self.next_due += self.gap;
+        Some(request)
     }
 }
 
@@ -562,154 +590,243 @@ struct LoadGenerator<'a> {
 }
 
 impl LoadGenerator<'_> {
+    /// Runs the warm-up and the measurement, and then waits for the outstanding responses. `timer`
+    /// is the timer of an open loop.
+    fn measure(&mut self, started_at: Instant, timer: Option<&OwnedFd>) -> Result<BenchLoadReport> {
+        let load = self.workload;
+        let measure_from = started_at + load.warmup;
+        let mut stop_at = measure_from + load.duration;
+        let mut stats = LoadGeneratorStats::new()?;
+        let mut events = Vec::with_capacity(load.connections);
+
+        // A closed loop starts with a request in every slot.
+        if load.requests_per_second.is_none() {
+            for index in 0..self.connections.len() {
+                self.refill(index, started_at)?;
+            }
+        }
+
+        // `baseline` is set when the warm-up ends, and `final_report` when the measurement ends.
+        let mut baseline: Option<CpuSample> = None;
+        let mut final_report = None;
+        loop {
+            let now = Instant::now();
+            if baseline.is_none() && now >= measure_from {
+                baseline = Some(CpuSample::take(load, now)?);
+                stats = LoadGeneratorStats::new()?;
+            }
+            if let Some(sample) = baseline
+                && final_report.is_none()
+            {
+                if stats.has_reached(load.message_limit) {
+                    stop_at = now;
+                }
+                if now >= stop_at {
+                    final_report = Some(sample.report_until(now, load, &stats)?);
+                }
+            }
+
+            let is_draining = final_report.is_some();
+            if is_draining && (self.in_flight() == 0 || now > stop_at + DRAIN) {
+                break;
+            }
+
+            let timeout = if is_draining {
+                Duration::from_millis(50)
+            } else {
+                self.send_due(now, &mut stats)?;
+                let phase_end = if baseline.is_none() {
+                    measure_from
+                } else {
+                    stop_at
+                };
+                phase_end.saturating_duration_since(now)
+            };
+            events.clear();
+            let spare = rustix::buffer::spare_capacity(&mut events);
+            match epoll::wait(&self.epoll, spare, Some(&timespec(timeout))) {
+                Ok(_) => {}
+                Err(rustix::io::Errno::INTR) => continue,
+                Err(e) => return Err(e.into()),
+            }
+
+            for event in &events {
+                match (event.data.u64(), timer) {
+                    (TICK, Some(timer)) => {
+                        rustix::io::read(timer, &mut [0u8; 8])?;
+                    }
+                    (index, _) => self.serve(index as usize, &mut stats, !is_draining)?,
+                }
+            }
+        }
+
+        final_report.context("nothing was measured")
+    }
+
     fn in_flight(&self) -> usize {
         self.connections
             .iter()
-            .map(|l| l.slots.len() - l.idle_slots.len())
+            .map(|connection| connection.slots.len() - connection.idle_slots.len())
             .sum()
     }
 
     /// Closed loop: sends a request for every free slot of the connection.
-    fn refill(&mut self, n: usize, now: Instant) -> Result<()> {
+    fn refill(&mut self, index: usize, now: Instant) -> Result<()> {
         let now_ms = unix_ms();
-        let link = &mut self.connections[n];
-        while let Some(slot) = link.idle_slots.pop() {
-            let s = &mut link.slots[slot as usize];
-            s.scheduled_send_at = now;
+        let connection = &mut self.connections[index];
+        while let Some(slot_index) = connection.idle_slots.pop() {
+            let slot = &mut connection.slots[slot_index as usize];
+            slot.scheduled_send_at = now;
             self.unique_key_counter += 1;
-            s.template.write(
+            slot.template.write(
                 self.unique_key_counter,
-                link.pull_offset,
+                connection.pull_offset,
                 now_ms,
-                &mut link.io.output,
+                &mut connection.io.output,
             );
         }
-        self.flush(n)
+        self.flush(index)
     }
 
-    /// Open loop: sends all requests that are due while there are free slots, on the connections in
-    /// turns.
-    fn send_due(&mut self, now: Instant, tally: &mut LoadGeneratorStats) -> Result<()> {
+    /// Open loop: sends the requests that are due, as long as there are free slots. The connections
+    /// are used in turn.
+    fn send_due(&mut self, now: Instant, stats: &mut LoadGeneratorStats) -> Result<()> {
         let now_ms = unix_ms();
         loop {
-            let free = (0..self.connections.len())
+            let free_slot = (0..self.connections.len())
                 .map(|i| (self.next_connection + i) % self.connections.len())
                 .find_map(|i| Some((i, *self.connections[i].idle_slots.last()?)));
-            let Some((n, slot)) = free else { break };
-            let Some((_, due)) = self.schedule.as_mut().and_then(|all| all.next_due(now)) else {
+            let Some((index, slot_index)) = free_slot else {
                 break;
             };
-            self.next_connection = n + 1;
-            let link = &mut self.connections[n];
-            link.idle_slots.pop();
-            let s = &mut link.slots[slot as usize];
-            s.scheduled_send_at = due;
-            let late = Instant::now().saturating_duration_since(s.scheduled_send_at);
-            tally
+            let Some((_, due)) = self
+                .schedule
+                .as_mut()
+                .and_then(|schedule| schedule.next_due(now))
+            else {
+                break;
+            };
+
+            self.next_connection = index + 1;
+            let connection = &mut self.connections[index];
+            connection.idle_slots.pop();
+            let slot = &mut connection.slots[slot_index as usize];
+            slot.scheduled_send_at = due;
+            let delay = Instant::now().saturating_duration_since(slot.scheduled_send_at);
+            stats
                 .send_schedule_delay
-                .saturating_record((late.as_micros() as u64).max(1));
+                .saturating_record((delay.as_micros() as u64).max(1));
+
             self.unique_key_counter += 1;
-            s.template.write(
+            slot.template.write(
                 self.unique_key_counter,
-                link.pull_offset,
+                connection.pull_offset,
                 now_ms,
-                &mut link.io.output,
+                &mut connection.io.output,
             );
-            self.flush(n)?;
+            self.flush(index)?;
         }
         Ok(())
     }
 
-    fn serve(&mut self, n: usize, tally: &mut LoadGeneratorStats, go_on: bool) -> Result<()> {
-        let link = &mut self.connections[n];
-        link.io.read()?;
+    /// Handles the responses that have arrived on a connection. In a closed loop, the freed slots
+    /// are used again if `may_send` is set.
+    fn serve(
+        &mut self,
+        index: usize,
+        stats: &mut LoadGeneratorStats,
+        may_send: bool,
+    ) -> Result<()> {
+        let load = self.workload;
+        let connection = &mut self.connections[index];
+        connection.io.read()?;
         let now = Instant::now();
-        let mut at = 0;
-        while let Some((response, used)) =
-            BenchResponseView::take(&link.io.input[at..link.io.input_len])?
+
+        let mut consumed = 0;
+        while let Some((response, length)) =
+            BenchResponseView::take(&connection.io.input[consumed..connection.io.input_len])?
         {
-            at += used;
-            let Some(slot) = link.slots.get_mut(response.request_slot_index as usize) else {
-                bail!("an answer for slot {}", response.request_slot_index)
+            consumed += length;
+            let Some(slot) = connection
+                .slots
+                .get_mut(response.request_slot_index as usize)
+            else {
+                bail!(
+                    "a response for the unknown slot {}",
+                    response.request_slot_index
+                )
             };
-            if let BenchWorkloadKind::Pop {
-                acknowledge: true, ..
-            } = self.workload.kind
-                && response.code == 0
-            {
-                let (_, open) = &mut slot.popped_and_unacked_counts;
-                if *open == 0 {
-                    let messages = acknowledge(
-                        &response,
-                        &self.workload.topic,
-                        &self.workload.consumer_group,
-                        &mut link.io.output,
-                    );
-                    slot.popped_and_unacked_counts = (messages, messages);
-                    continue;
-                }
-                *open -= 1;
-                if *open > 0 {
-                    continue;
-                }
-            }
-            if matches!(self.workload.kind, BenchWorkloadKind::Transactions { .. })
-                && response.code == 0
-                && end_transaction(&response, &mut link.io.output)
-            {
+            if slot.follow_up(load, &response, &mut connection.io.output) {
                 continue;
             }
-            let micros = now
+
+            // The slot's operation is complete.
+            let latency_micros = now
                 .saturating_duration_since(slot.scheduled_send_at)
                 .as_micros() as u64;
-            link.idle_slots.push(response.request_slot_index);
-            let messages = match self.workload.kind {
+            connection.idle_slots.push(response.request_slot_index);
+            let messages = match load.kind {
                 BenchWorkloadKind::Send { .. } | BenchWorkloadKind::Transactions { .. } => {
                     u64::from(response.code == 0)
                 }
                 BenchWorkloadKind::Pull { .. } => {
-                    let from = link.pull_offset;
-                    let next = response.field("nextBeginOffset");
-                    // At the end of the queue, pulls start again at its beginning.
-                    link.pull_offset = match (response.code, next, response.field("maxOffset")) {
-                        (0 | NO_MATCH, Some(next), Some(max)) if next < max => next as u64,
-                        (_, _, _) => response.field("minOffset").unwrap_or(0).max(0) as u64,
-                    };
-                    match response.code {
-                        0 | NO_MATCH if self.workload.filter.is_some() => {
-                            next.map_or(0, |next| (next as u64).saturating_sub(from))
-                        }
-                        0 => response.records(),
-                        _ => 0,
-                    }
+                    advance_pull_offset(load, &response, &mut connection.pull_offset)
                 }
                 BenchWorkloadKind::Pop { acknowledge, .. } => match (response.code, acknowledge) {
-                    (0, true) => slot.popped_and_unacked_counts.0,
+                    (0, true) => slot.popped_count,
                     (0, false) => response.records(),
                     _ => 0,
                 },
             };
-            tally.messages += messages;
-            if messages == 0
-                && !(response.code == QUEUE_END
-                    && matches!(self.workload.kind, BenchWorkloadKind::Pull { .. }))
-            {
-                tally.failures += 1;
-                tally.first_failure.get_or_insert_with(|| response.remark());
+
+            // A response without messages is a failure, except at the end of a queue.
+            stats.messages += messages;
+            let is_queue_end =
+                response.code == QUEUE_END && matches!(load.kind, BenchWorkloadKind::Pull { .. });
+            if messages == 0 && !is_queue_end {
+                stats.failures += 1;
+                stats.first_failure.get_or_insert_with(|| response.remark());
             } else {
-                tally.latency.saturating_record(micros.max(1));
+                stats.latency.saturating_record(latency_micros.max(1));
             }
         }
-        link.io.consume(at);
-        if go_on && self.workload.requests_per_second.is_none() {
-            self.refill(n, now)
+        connection.io.consume(consumed);
+
+        if may_send && load.requests_per_second.is_none() {
+            self.refill(index, now)
         } else {
-            self.flush(n)
+            self.flush(index)
         }
     }
 
-    fn flush(&mut self, n: usize) -> Result<()> {
-        self.connections[n].io.flush(&self.epoll)
+    fn flush(&mut self, index: usize) -> Result<()> {
+        self.connections[index].io.flush(&self.epoll)
+    }
+}
+
+/// Moves `pull_offset` past the response to a pull. Returns the number of messages that the pull
+/// counts for.
+#[inline]
+fn advance_pull_offset(
+    load: &BenchWorkload,
+    response: &BenchResponseView<'_>,
+    pull_offset: &mut u64,
+) -> u64 {
+    let start_offset = *pull_offset;
+    let next_offset = response.field("nextBeginOffset");
+
+    // At the end of the queue, pulls start again at its beginning.
+    *pull_offset = match (response.code, next_offset, response.field("maxOffset")) {
+        (0 | NO_MATCH, Some(next), Some(max)) if next < max => next as u64,
+        (_, _, _) => response.field("minOffset").unwrap_or(0).max(0) as u64,
+    };
+
+    match response.code {
+        0 | NO_MATCH if load.filter.is_some() => {
+            next_offset.map_or(0, |next| (next as u64).saturating_sub(start_offset))
+        }
+        0 => response.records(),
+        _ => 0,
     }
 }
 

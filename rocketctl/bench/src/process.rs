@@ -14,8 +14,8 @@ pub fn cpu_seconds(pid: u32) -> Result<f64> {
         .context("unreadable /proc stat line")
 }
 
-/// Fields 14 and 15. They are counted from the end of the command's name, which may contain spaces
-/// and brackets.
+/// Sums the user and system time in a line of `/proc/<pid>/stat` (fields 14 and 15). Fields are
+/// counted from the end of the command's name, which may contain spaces and brackets.
 fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     let after_name = &stat[stat.rfind(')')? + 1..];
     let mut fields = after_name.split_ascii_whitespace().skip(11);
@@ -42,7 +42,7 @@ pub fn memory(pid: u32) -> Result<(u64, u64)> {
 
 /// The process that listens on this address, or on its port at every address, if this user may
 /// inspect it.
-pub fn listener_of(at: SocketAddr) -> Option<u32> {
+pub fn listener_of(address: SocketAddr) -> Option<u32> {
     let mut inodes = Vec::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
         inodes.extend(
@@ -50,46 +50,53 @@ pub fn listener_of(at: SocketAddr) -> Option<u32> {
                 .unwrap_or_default()
                 .lines()
                 .skip(1)
-                .filter_map(|line| listening_inode(line, at)),
+                .filter_map(|line| listening_inode(line, address)),
         );
     }
+
     fs::read_dir("/proc")
         .ok()?
         .flatten()
-        .filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok())
-        .find(|pid| {
-            fs::read_dir(format!("/proc/{pid}/fd"))
-                .into_iter()
-                .flatten()
-                .flatten()
-                .any(|fd| {
-                    fs::read_link(fd.path())
-                        .ok()
-                        .and_then(|t| {
-                            t.to_str()?
-                                .strip_prefix("socket:[")?
-                                .strip_suffix(']')?
-                                .parse::<u64>()
-                                .ok()
-                        })
-                        .is_some_and(|inode| inodes.contains(&inode))
-                })
-        })
+        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
+        .find(|pid| owns_any_socket(*pid, &inodes))
 }
 
-/// The socket of a line of `/proc/net/tcp` that listens (state 0A) on this address. The kernel
-/// prints an IPv4 address as a number in the machine's byte order.
-fn listening_inode(line: &str, at: SocketAddr) -> Option<u64> {
+/// Whether the process has one of the sockets with these inodes open.
+fn owns_any_socket(pid: u32, inodes: &[u64]) -> bool {
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+        return false;
+    };
+    descriptors
+        .flatten()
+        .filter_map(|descriptor| socket_inode(&descriptor))
+        .any(|inode| inodes.contains(&inode))
+}
+
+/// The inode of the socket that an entry of `/proc/<pid>/fd` links to, if it is a socket.
+fn socket_inode(descriptor: &fs::DirEntry) -> Option<u64> {
+    let target = fs::read_link(descriptor.path()).ok()?;
+    target
+        .to_str()?
+        .strip_prefix("socket:[")?
+        .strip_suffix(']')?
+        .parse()
+        .ok()
+}
+
+/// The inode in a line of `/proc/net/tcp`, if the line's socket listens (state 0A) on `target`. The
+/// kernel prints an IPv4 address as a number in the machine's byte order.
+fn listening_inode(line: &str, target: SocketAddr) -> Option<u64> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let (address, port) = fields.get(1)?.rsplit_once(':')?;
-    let everywhere = address.bytes().all(|b| b == b'0');
-    let here = match at.ip() {
+    let is_wildcard = address.bytes().all(|b| b == b'0');
+    let is_same_address = match target.ip() {
         IpAddr::V4(ip) => u32::from_str_radix(address, 16) == Ok(u32::from_ne_bytes(ip.octets())),
         // IPv6 sockets are distinguished by the port only.
         IpAddr::V6(_) => address.len() == 32,
     };
-    let listens = u16::from_str_radix(port, 16).ok()? == at.port() && *fields.get(3)? == "0A";
-    if listens && (everywhere || here) {
+    let listens_on_port =
+        u16::from_str_radix(port, 16).ok()? == target.port() && *fields.get(3)? == "0A";
+    if listens_on_port && (is_wildcard || is_same_address) {
         fields.get(9)?.parse().ok()
     } else {
         None

@@ -29,7 +29,7 @@ pub(crate) fn encrypted() -> Result<Arc<ClientConfig>> {
 pub(crate) struct BufferedConnection {
     socket: NonBlockingSocket,
     epoll_data: epoll::EventData,
-    /// Its first `input_len` bytes are unhandled.
+    /// The read buffer. Its first `input_len` bytes have not been handled yet.
     pub(crate) input: Vec<u8>,
     pub(crate) input_len: usize,
     pub(crate) output: Vec<u8>,
@@ -40,12 +40,12 @@ pub(crate) struct BufferedConnection {
 impl BufferedConnection {
     /// Connects, with TLS 1.3 if there are settings for it. `poll` reports input under `index`.
     pub(crate) fn connect(
-        at: SocketAddr,
+        address: SocketAddr,
         tls: Option<&Arc<ClientConfig>>,
         poll: &OwnedFd,
         index: usize,
     ) -> Result<Self> {
-        let socket = NonBlockingSocket::connect(at, tls)?;
+        let socket = NonBlockingSocket::connect(address, tls)?;
         let epoll_data = epoll::EventData::new_u64(index as u64);
         epoll::add(poll, &socket.tcp, epoll_data, epoll::EventFlags::IN)?;
         Ok(Self {
@@ -75,7 +75,8 @@ impl BufferedConnection {
         let is_blocked = self
             .socket
             .write(&mut self.output, &mut self.output_written)?;
-        if std::mem::replace(&mut self.wants_write, is_blocked) != is_blocked {
+        if self.wants_write != is_blocked {
+            self.wants_write = is_blocked;
             let mut flags = epoll::EventFlags::IN;
             flags.set(epoll::EventFlags::OUT, is_blocked);
             epoll::modify(poll, &self.socket.tcp, self.epoll_data, flags)?;
@@ -90,13 +91,14 @@ struct NonBlockingSocket {
 }
 
 impl NonBlockingSocket {
-    fn connect(at: SocketAddr, tls: Option<&Arc<ClientConfig>>) -> Result<Self> {
-        let mut tcp = TcpStream::connect_timeout(&at, CONNECT_TIMEOUT)
-            .with_context(|| format!("connecting to {at}"))?;
+    fn connect(address: SocketAddr, tls: Option<&Arc<ClientConfig>>) -> Result<Self> {
+        let mut tcp = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
+            .with_context(|| format!("connecting to {address}"))?;
         tcp.set_nodelay(true)?;
+
         let tls = tls
             .map(|config| {
-                let name = ServerName::from(at.ip());
+                let name = ServerName::from(address.ip());
                 let mut tls = Box::new(ClientConnection::new(Arc::clone(config), name)?);
                 while tls.is_handshaking() {
                     tls.complete_io(&mut tcp).context("the TLS handshake")?;
@@ -109,6 +111,7 @@ impl NonBlockingSocket {
                 Ok(tls)
             })
             .transpose()?;
+
         tcp.set_nonblocking(true)?;
         Ok(Self { tcp, tls })
     }
@@ -117,58 +120,66 @@ impl NonBlockingSocket {
     fn read(&mut self, input: &mut Vec<u8>, filled: &mut usize) -> Result<()> {
         let Some(tls) = &mut self.tls else {
             grow_if_full(input, *filled);
-            return match done(self.tcp.read(&mut input[*filled..]))? {
+            return match unless_blocked(self.tcp.read(&mut input[*filled..]))? {
                 Some(0) => bail!("the broker closed the connection"),
-                got => {
-                    *filled += got.unwrap_or(0);
+                byte_count => {
+                    *filled += byte_count.unwrap_or(0);
                     Ok(())
                 }
             };
         };
-        if done(tls.read_tls(&mut self.tcp))? == Some(0) {
+
+        if unless_blocked(tls.read_tls(&mut self.tcp))? == Some(0) {
             bail!("the broker closed the connection");
         }
         tls.process_new_packets()?;
+
         loop {
             grow_if_full(input, *filled);
-            match done(tls.reader().read(&mut input[*filled..]))? {
+            match unless_blocked(tls.reader().read(&mut input[*filled..]))? {
                 None => return Ok(()),
                 Some(0) => bail!("the broker closed the connection"),
-                Some(got) => *filled += got,
+                Some(byte_count) => *filled += byte_count,
             }
         }
     }
 
-    /// Writes what the connection accepts of `output` from `written` on. Returns whether something
-    /// is left.
+    /// Writes as much of `output` as the connection accepts, starting at `written`. Returns whether
+    /// data remains to be written.
     fn write(&mut self, output: &mut Vec<u8>, written: &mut usize) -> Result<bool> {
         while *written < output.len() {
             let rest = &output[*written..];
-            let sent = match &mut self.tls {
+            let result = match &mut self.tls {
                 None => self.tcp.write(rest),
                 Some(tls) => tls.writer().write(rest),
             };
-            match done(sent).context("sending requests")? {
-                // The buffer of TLS is full if it accepts nothing.
+            match unless_blocked(result).context("sending requests")? {
+                // A TLS connection accepts nothing when its buffer is full.
                 None | Some(0) => break,
-                Some(sent) => *written += sent,
+                Some(byte_count) => *written += byte_count,
             }
         }
+
         if *written == output.len() {
             output.clear();
             *written = 0;
         }
-        let mut left = !output.is_empty();
+
+        // With TLS, the bytes have only reached its buffer so far.
+        let mut has_pending_output = !output.is_empty();
         if let Some(tls) = &mut self.tls {
             while tls.wants_write() {
-                let sent = tls.write_tls(&mut self.tcp);
-                if done(sent).context("sending requests")?.is_none() {
+                let result = tls.write_tls(&mut self.tcp);
+                if unless_blocked(result)
+                    .context("sending requests")?
+                    .is_none()
+                {
                     break;
                 }
             }
-            left |= tls.wants_write();
+            has_pending_output |= tls.wants_write();
         }
-        Ok(left)
+        Ok(has_pending_output)
     }
 }
 
@@ -178,8 +189,9 @@ fn grow_if_full(input: &mut Vec<u8>, filled: usize) {
     }
 }
 
-/// `None` if the operation would block.
-fn done(result: io::Result<usize>) -> io::Result<Option<usize>> {
+/// The number of bytes that an operation has transferred, or `None` if it would block or was
+/// interrupted.
+fn unless_blocked(result: io::Result<usize>) -> io::Result<Option<usize>> {
     match result {
         Ok(bytes) => Ok(Some(bytes)),
         Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),

@@ -1,8 +1,9 @@
 //! The responses of name servers and brokers, shared by all browsers.
 //!
-//! A response is asked for only when a page needs it, and not again while it is fresh. A page waits
-//! for responses only until its own time limit; the request goes on, and the next page has the
-//! response. A server that did not answer is left alone for a while, so no page waits for it twice.
+//! A request is sent only when a page needs its response, and is not repeated while that response
+//! is fresh. A page waits only until its own deadline; the request continues, and the next page
+//! gets the response. A server that did not respond is left alone for a while, so no page waits for
+//! it twice.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::Future;
@@ -28,47 +29,48 @@ use crate::redaction::{UserSettings, redact, user_settings};
 
 /// Time that a page waits for responses.
 const PAGE_WAIT: Duration = Duration::from_millis(600);
-/// Limit of a request to a backup sidecar.
+/// The timeout of a request to a backup sidecar.
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(2);
-/// Requests to all servers at the same time.
+/// The maximum number of concurrent requests to all servers together.
 const MAX_REQUESTS: usize = 32;
-/// Requests to one server at the same time.
+/// The maximum number of concurrent requests to one server.
 const MAX_REQUESTS_PER_SERVER: usize = 8;
 /// A server that did not answer is asked again after this time.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
-/// A response that is older than it may be by this time is not shown while the server is asked
-/// again.
+/// A response that has exceeded its TTL by this much is not shown while it is being refreshed.
 const STALE_AFTER: Duration = Duration::from_secs(5);
-/// Responses that no page has used for this time are forgotten.
+/// Responses that no page has used for this long are evicted.
 const EVICT_AFTER: Duration = Duration::from_secs(600);
-/// Points of a trend: half an hour with the interval in which pages are refreshed.
+/// The maximum number of points in a trend. This is half an hour at the interval at which pages are
+/// refreshed.
 const MAX_POINTS: usize = 360;
-/// Trends that are kept at the same time.
+/// The maximum number of trends that are kept.
 const MAX_TRENDS: usize = 2_000;
 
-/// How old a response may be on a page about one thing, and in a list.
+/// How old a response may be on a detail page.
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
+/// How old a response may be in a list.
 pub(crate) const LIST_TTL: Duration = Duration::from_secs(12);
-/// Time between two requests of a page that asks all brokers. With many brokers, each of them is
-/// asked less often.
+/// The average time between two requests of a page that queries all brokers. The more brokers there
+/// are, the less often each is queried.
 const REQUEST_SPACING: Duration = Duration::from_millis(200);
-/// The same for what seldom changes.
+/// How old a response may be if its content seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
 
-/// The first page spends most of its requests on the brokers. Those about consumers are spaced as
-/// if there were this many times as many.
+/// The overview page spends most of its requests on the brokers. Its requests about consumers are
+/// therefore spaced further apart, by this factor.
 const OVERVIEW_REQUEST_WEIGHT: usize = 6;
 /// A response with this many queues or topics costs about as much as a further request.
 const ROWS_PER_REQUEST: usize = 200;
-/// However many groups there are, the first page has their figures of at most this age.
+/// The maximum age of the consumer figures on the overview page, however many groups there are.
 const MAX_OVERVIEW_TTL: Duration = Duration::from_secs(300);
 
-/// How old the responses may be of which the first page needs so many.
+/// The TTL for a kind of response that costs the overview page this many requests.
 fn overview_ttl(requests: usize) -> Duration {
     cluster_wide_ttl(requests, OVERVIEW_REQUEST_WEIGHT).min(MAX_OVERVIEW_TTL)
 }
 
-/// The quotas in attributes, by the name of their owner.
+/// Parses the quotas in the attributes of topics or groups. Owners without a quota are left out.
 fn quotas_in(
     owners: impl Iterator<Item = (String, BTreeMap<String, String>)>,
 ) -> BTreeMap<String, Quota> {
@@ -77,8 +79,8 @@ fn quotas_in(
 }
 
 /// How old the responses on a page about all brokers may be.
-fn cluster_wide_ttl(brokers: usize, questions_each: usize) -> Duration {
-    let requests = u32::try_from(brokers * questions_each).unwrap_or(u32::MAX);
+fn cluster_wide_ttl(brokers: usize, requests_per_broker: usize) -> Duration {
+    let requests = u32::try_from(brokers * requests_per_broker).unwrap_or(u32::MAX);
     DETAIL_TTL.max(REQUEST_SPACING.saturating_mul(requests))
 }
 
@@ -88,19 +90,19 @@ pub(crate) struct CachedAdminResponse<T> {
     /// `None` if the server has not answered.
     pub(crate) value: Option<Arc<T>>,
     pub(crate) fetched_at_ms: i64,
-    /// The response before, for rates.
+    /// The previous response and the time at which it was fetched, for computing rates.
     pub(crate) previous_time_and_value: Option<(i64, Arc<T>)>,
-    /// Why there is no response; `None` if it is still on its way.
+    /// Why there is no response, or `None` if the request is still in flight.
     pub(crate) failure: Option<Arc<AdminError>>,
 }
 
-/// Looks for missing responses among those of the brokers with these names.
+/// Lists the brokers that have not responded, given the name and the cached response of each.
 pub(crate) fn missing_brokers<'a, T: 'a>(
-    known: impl Iterator<Item = (&'a String, &'a CachedAdminResponse<T>)>,
+    responses: impl Iterator<Item = (&'a String, &'a CachedAdminResponse<T>)>,
 ) -> UnresponsiveBrokers {
     let mut missing = UnresponsiveBrokers::default();
-    for (broker, known) in known.filter(|(_, known)| known.value.is_none()) {
-        missing.add(broker, known.is_refused());
+    for (broker, response) in responses.filter(|(_, response)| response.value.is_none()) {
+        missing.add(broker, response.is_refused());
     }
     missing
 }
@@ -116,7 +118,7 @@ pub(crate) enum ClusterUnavailable {
     NoBroker,
 }
 
-/// Cloned by hand, because `T` need not be `Clone`.
+/// Implemented by hand, because the derive would require `T: Clone`.
 impl<T> Clone for CachedAdminResponse<T> {
     fn clone(&self) -> Self {
         Self {
@@ -143,7 +145,7 @@ struct AdminResponseCacheEntry<T> {
     response: CachedAdminResponse<T>,
     requested_at: Option<Instant>,
     last_used_at: Instant,
-    /// Closed when the request that is on its way has its response.
+    /// Set while a request is in flight. The channel is closed when the response has arrived.
     in_flight: Option<watch::Receiver<()>>,
 }
 
@@ -169,21 +171,25 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
         self.0.lock().retain(|key, _| key.1 != subject);
     }
 
+    /// Returns the cached response of a server about a subject. If it is older than `ttl`, this
+    /// starts a refresh with `fetch`, and waits for it until the reader's deadline.
     async fn get<F>(
         &self,
-        cache: &AdminResponseCacheReader,
+        reader: &AdminResponseCacheReader,
         address: &str,
         subject: &str,
-        fresh: Duration,
-        ask: impl FnOnce(AdminClient) -> F,
+        ttl: Duration,
+        fetch: impl FnOnce(AdminClient) -> F,
     ) -> CachedAdminResponse<T>
     where
         F: Future<Output = Result<T, AdminError>> + Send + 'static,
     {
         let key = (address.to_owned(), subject.to_owned());
-        let waiting = {
+        let refresh = {
             let mut entries = self.0.lock();
             let now = Instant::now();
+
+            // Evict only when the cache is about to grow.
             if !entries.contains_key(&key) {
                 entries.retain(|_, entry| now - entry.last_used_at < EVICT_AFTER);
             }
@@ -196,41 +202,36 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
                     in_flight: None,
                 });
             entry.last_used_at = now;
-            if entry.in_flight.is_none()
-                && entry.requested_at.is_none_or(|asked| now - asked >= fresh)
-            {
-                let (done, running) = watch::channel(());
+
+            let has_expired = entry
+                .requested_at
+                .is_none_or(|requested_at| now - requested_at >= ttl);
+            if entry.in_flight.is_none() && has_expired {
+                let request = fetch(reader.client.admin.clone());
                 entry.requested_at = Some(now);
-                entry.in_flight = Some(running);
-                let memo = self.0.clone();
-                let servers = cache.client.clone();
-                let key = key.clone();
-                let request = ask(servers.admin.clone());
-                tokio::spawn(async move {
-                    let response = servers.request(&key.0, request).await;
-                    if let Some(entry) = memo.lock().get_mut(&key) {
-                        entry.response.update(response);
-                        entry.in_flight = None;
-                    }
-                    drop(done);
-                });
+                entry.in_flight =
+                    Some(self.spawn_refresh(reader.client.clone(), key.clone(), request));
             }
-            // Nobody waits for a server that did not answer last time.
-            let silent = entry.response.failure.is_some();
-            entry.in_flight.clone().filter(|_| !silent)
+
+            // A page does not wait for a server whose last request failed.
+            if entry.response.failure.is_some() {
+                None
+            } else {
+                entry.in_flight.clone()
+            }
         };
-        if let Some(mut running) = waiting {
-            let _ = tokio::time::timeout_at(cache.deadline, running.changed()).await;
+        if let Some(mut completion) = refresh {
+            let _ = tokio::time::timeout_at(reader.deadline, completion.changed()).await;
         }
+
         let entries = self.0.lock();
         let Some(entry) = entries.get(&key) else {
             return CachedAdminResponse::default();
         };
-        let age = now_ms().saturating_sub(entry.response.fetched_at_ms);
-        if entry.in_flight.is_some()
-            && u128::try_from(age).unwrap_or(0) > (fresh + STALE_AFTER).as_millis()
-        {
-            // The server may be gone since.
+        let age_ms = now_ms().saturating_sub(entry.response.fetched_at_ms);
+        let is_stale = u128::try_from(age_ms).unwrap_or(0) > (ttl + STALE_AFTER).as_millis();
+        if entry.in_flight.is_some() && is_stale {
+            // Hide the old value, because the server may have gone down since.
             return CachedAdminResponse {
                 failure: entry.response.failure.clone(),
                 ..CachedAdminResponse::default()
@@ -238,15 +239,36 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
         }
         entry.response.clone()
     }
+
+    /// Runs `request` in a task that stores its result under `key`. The returned channel is closed
+    /// when the result is stored.
+    fn spawn_refresh(
+        &self,
+        client: Arc<ThrottledAdminClient>,
+        key: AdminResponseCacheKey,
+        request: impl Future<Output = Result<T, AdminError>> + Send + 'static,
+    ) -> watch::Receiver<()> {
+        let (sender, receiver) = watch::channel(());
+        let entries = self.0.clone();
+        tokio::spawn(async move {
+            let response = client.request(&key.0, request).await;
+            if let Some(entry) = entries.lock().get_mut(&key) {
+                entry.response.update(response);
+                entry.in_flight = None;
+            }
+            drop(sender);
+        });
+        receiver
+    }
 }
 
 impl<T> CachedAdminResponse<T> {
-    /// The server did answer, but with an error, for example because the user has no permission.
+    /// Whether the server responded with an error, for example because the user has no permission.
     pub(crate) fn is_refused(&self) -> bool {
         matches!(self.failure.as_deref(), Some(AdminError::Refused { .. }))
     }
 
-    /// A response of the name servers without which there is no page.
+    /// Returns the value of a name server response that a page cannot be shown without.
     pub(crate) fn require(self) -> Result<Arc<T>, ClusterUnavailable> {
         match (self.value, self.failure) {
             (Some(value), _) => Ok(value),
@@ -264,7 +286,7 @@ impl<T> CachedAdminResponse<T> {
                 self.fetched_at_ms = now_ms();
                 self.failure = None;
             }
-            // An old value would look like a current one.
+            // Drop the old value, which would otherwise look like a current one.
             Err(failure) => {
                 *self = Self {
                     failure: Some(failure),
@@ -279,12 +301,12 @@ pub(crate) fn now_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
-/// The connections, and their limits.
+/// An [`AdminClient`] with limits on concurrent requests, and a backoff for unresponsive servers.
 struct ThrottledAdminClient {
     admin: AdminClient,
     global_permits: Semaphore,
     permits_by_server: Mutex<HashMap<String, Arc<Semaphore>>>,
-    /// Servers that did not answer, and when.
+    /// The servers that did not respond, each with the time and the error of the failure.
     unresponsive_servers: Mutex<HashMap<String, (Instant, Arc<AdminError>)>>,
 }
 
@@ -292,30 +314,34 @@ impl ThrottledAdminClient {
     async fn request<T>(
         &self,
         address: &str,
-        question: impl Future<Output = Result<T, AdminError>>,
+        request: impl Future<Output = Result<T, AdminError>>,
     ) -> Result<T, Arc<AdminError>> {
-        let each = self
+        let server_permits = self
             .permits_by_server
             .lock()
             .entry(address.to_owned())
             .or_insert_with(|| Arc::new(Semaphore::new(MAX_REQUESTS_PER_SERVER)))
             .clone();
-        // The permits of one server come first, so that a slow one does not hold those of all.
-        // The semaphores are never closed, so each result has a permit.
-        let _one = each.acquire().await;
-        if let Some((when, error)) = self.unresponsive_servers.lock().get(address)
-            && when.elapsed() < RETRY_BACKOFF
+
+        // Take the server's permit first, so that requests that wait for a slow server do not hold
+        // global permits. The semaphores are never closed, so each result has a permit.
+        let _server_permit = server_permits.acquire().await;
+        if let Some((failed_at, error)) = self.unresponsive_servers.lock().get(address)
+            && failed_at.elapsed() < RETRY_BACKOFF
         {
             return Err(error.clone());
         }
-        let _all = self.global_permits.acquire().await;
-        match question.await {
+
+        let _global_permit = self.global_permits.acquire().await;
+        match request.await {
             Ok(value) => {
                 self.unresponsive_servers.lock().remove(address);
                 Ok(value)
             }
             Err(error) => {
                 let error = Arc::new(error);
+
+                // An error without a response code means that the server did not respond.
                 if error.code().is_none() && !address.is_empty() {
                     let entry = (Instant::now(), error.clone());
                     self.unresponsive_servers
@@ -328,23 +354,26 @@ impl ThrottledAdminClient {
     }
 }
 
-/// What a broker says of itself.
+/// The status that a broker reports about itself.
 #[derive(Debug, Default)]
 pub(crate) struct BrokerStatusReport {
     pub(crate) runtime: BrokerRuntimeInfo,
     pub(crate) replication: Option<HARuntimeInfo>,
     pub(crate) dledger: Option<DLedgerStatus>,
     pub(crate) failover: Option<ReplicaFailoverStatus>,
-    /// Whether it has said that it is not in this mode. It is not asked again until it restarts.
+    /// Whether the broker has responded that it is not in dledger mode. It is not asked again until
+    /// it restarts.
     pub(crate) lacks_dledger: bool,
+    /// Whether the broker has responded that it is not in controller mode. It is not asked again
+    /// until it restarts.
     pub(crate) lacks_failover: bool,
 }
 
-/// What one name server says.
+/// The view of the cluster that one name server reports.
 #[derive(Debug, Default)]
 pub(crate) struct NameServerReport {
     pub(crate) cluster: ClusterInfo,
-    /// Broker groups that took messages, and of which no broker is registered any more.
+    /// Broker groups that used to accept messages, but no longer have a registered broker.
     pub(crate) missing_groups: Vec<String>,
     pub(crate) latency_ms: u64,
 }
@@ -356,33 +385,36 @@ struct ConsumerGroupHistories {
     swept_at: Option<Instant>,
 }
 
-/// Messages that a broker holds back.
+/// The messages that a broker holds back: timer messages, delayed messages and half messages.
 #[derive(Debug, Default)]
 pub(crate) struct DelayedAndHalfMessageStats {
-    /// Those with a delivery time, by topic; `None` if the broker has no timers.
+    /// The number of messages with a delivery time, by topic. `None` if the broker has no timers.
     pub(crate) timer_message_count_by_topic: Option<BTreeMap<String, i64>>,
-    /// The queues of all levels, also with messages that were delivered; `None` if no message ever
-    /// had one.
+    /// The offsets of the queue of each delay level, which include delivered messages. `None` if no
+    /// message has ever had a delay level.
     pub(crate) delay_queues: Option<TopicStatsTable>,
     /// The delay of each level, such as `1s 5s 10s`; `None` if the user may not read the
     /// configuration.
     pub(crate) delay_levels: Option<String>,
-    /// Up to where the transactions of each queue are decided.
+    /// For each queue of half messages, the offset up to which transactions are decided.
     pub(crate) half_queue_progress: Option<ConsumeStats>,
 }
 
-/// What name servers have said of each broker group last, and when. They forget a broker that is
-/// down. Its row must not disappear with it.
+/// The last route data of each broker group, and when it was seen. Name servers forget a broker
+/// that is down, but its row must not disappear from the page.
 #[derive(Default)]
 struct LastSeenBrokerGroupCache(BTreeMap<String, (Instant, BrokerData)>);
 
 impl LastSeenBrokerGroupCache {
-    /// Adds the groups that have disappeared a short time ago.
+    /// Remembers the broker groups in `info`, and adds to `info` those that have disappeared
+    /// recently.
     fn complete(&mut self, info: &mut ClusterInfo, now: Instant) {
         for (name, data) in &info.broker_addr_table {
             self.0.insert(name.clone(), (now, data.clone()));
         }
-        self.0.retain(|_, (at, _)| now - *at < EVICT_AFTER);
+        self.0
+            .retain(|_, (seen_at, _)| now - *seen_at < EVICT_AFTER);
+
         for (name, (_, data)) in &self.0 {
             if !info.broker_addr_table.contains_key(name) {
                 let cluster = info.cluster_addr_table.entry(data.cluster.clone());
@@ -490,12 +522,13 @@ impl ClusterAdminResponseCache {
         }
     }
 
-    /// For changes and for messages, which are not shared.
+    /// The client without the cache, for making changes and reading messages.
     pub(crate) fn admin(&self) -> &AdminClient {
         &self.client.admin
     }
 
-    /// The next page asks again about a topic or a group that was just changed.
+    /// Drops the cached responses about a topic or group that was just changed, so that the next
+    /// page fetches them again.
     pub(crate) fn invalidate(&self, subject: &str) {
         self.saved_searches.invalidate("");
         self.topics.invalidate("");
@@ -508,19 +541,21 @@ impl ClusterAdminResponseCache {
     }
 }
 
-/// The group and the topic of transactions that are not decided yet.
+/// The consumer group whose offsets show which transactions are decided.
 const TRANSACTION_CHECKS: &str = "CID_RMQ_SYS_TRANS";
+/// The topic of half messages.
 pub(crate) const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 /// Name servers keep the searches of all users in this namespace.
 pub(crate) const SEARCHES: &str = "CONSOLE_SEARCHES";
 
-/// The key of what name servers answer. [`AdminClient`] chooses one that answers.
+/// The address under which responses of any name server are cached. [`AdminClient`] chooses a name
+/// server that responds.
 const NAME_SERVERS: &str = "";
 
 impl AdminResponseCacheReader {
     pub(crate) async fn cluster_info(&self) -> CachedAdminResponse<ClusterInfo> {
         let cluster = Arc::clone(&self.cluster);
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             let mut info = admin.cluster_info().await?;
             cluster
                 .last_seen_broker_groups
@@ -530,7 +565,7 @@ impl AdminResponseCacheReader {
         };
         self.cluster
             .cluster_info
-            .get(self, NAME_SERVERS, "", DETAIL_TTL, ask)
+            .get(self, NAME_SERVERS, "", DETAIL_TTL, fetch)
             .await
     }
 
@@ -543,25 +578,32 @@ impl AdminResponseCacheReader {
         Ok(masters(&table.broker_addr_table).into_iter().collect())
     }
 
-    /// The state of one of so many brokers.
+    /// The status of a broker. The TTL grows with `broker_count`, the number of brokers on the
+    /// page.
     pub(crate) async fn report(
         &self,
         address: &str,
-        brokers: usize,
+        broker_count: usize,
     ) -> CachedAdminResponse<BrokerStatusReport> {
         let broker = address.to_owned();
         let last = self.cluster.broker_status_reports.last(address, "");
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             let (runtime, replication) =
                 futures::join!(admin.broker_runtime_info(&broker), admin.ha_status(&broker));
             let runtime = runtime?;
-            let last = last.filter(|last| last.runtime.boot_timestamp == runtime.boot_timestamp);
-            let lacks = last.map_or((false, false), |l| (l.lacks_dledger, l.lacks_failover));
+
+            // What the broker does not support is remembered until it restarts.
+            let since_boot =
+                last.filter(|last| last.runtime.boot_timestamp == runtime.boot_timestamp);
+            let skips_dledger = since_boot.as_ref().is_some_and(|last| last.lacks_dledger);
+            let skips_failover = since_boot.as_ref().is_some_and(|last| last.lacks_failover);
             let ((dledger, lacks_dledger), (failover, lacks_failover)) = futures::join!(
-                unless_unsupported(lacks.0, admin.dledger_status(&broker)),
-                unless_unsupported(lacks.1, admin.failover_status(&broker)),
+                unless_unsupported(skips_dledger, admin.dledger_status(&broker)),
+                unless_unsupported(skips_failover, admin.failover_status(&broker)),
             );
-            // Apache's brokers do not know the last three requests, and others have no elections.
+
+            // Only the runtime info is required. Apache's brokers may not support the other three
+            // requests, and not every broker takes part in elections.
             Ok(BrokerStatusReport {
                 runtime,
                 replication: replication.ok(),
@@ -571,24 +613,25 @@ impl AdminResponseCacheReader {
                 lacks_failover,
             })
         };
+
         self.cluster
             .broker_status_reports
-            .get(self, address, "", cluster_wide_ttl(brokers, 4), ask)
+            .get(self, address, "", cluster_wide_ttl(broker_count, 4), fetch)
             .await
     }
 
-    /// Why the sidecar at this address makes no backups. Clients outside of Kubernetes do not reach
-    /// it, so its silence is no error.
+    /// Why the backup sidecar at this address is failing, if it is. The sidecar cannot be reached
+    /// from outside Kubernetes, so a missing response is not an error.
     pub(crate) async fn backup_error(&self, sidecar: &str) -> Option<String> {
         let url = format!("http://{sidecar}/health");
-        let ask = |_| async move {
+        let fetch = |_| async move {
             Ok(match http::get(&url, SIDECAR_TIMEOUT).await {
                 Err(HttpError::Status { status, body }) if status.is_server_error() => Some(body),
                 _ => None,
             })
         };
-        let known = &self.cluster.backup_errors;
-        let response = known.get(self, sidecar, "", LIST_TTL, ask).await;
+        let cache = &self.cluster.backup_errors;
+        let response = cache.get(self, sidecar, "", LIST_TTL, fetch).await;
         response.value?.as_ref().clone()
     }
 
@@ -598,68 +641,70 @@ impl AdminResponseCacheReader {
         address: &str,
     ) -> CachedAdminResponse<BTreeMap<String, String>> {
         let broker = address.to_owned();
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             let mut values = admin.broker_config(&broker).await?.values;
             redact(&mut values);
             Ok(values)
         };
-        let known = &self.cluster.broker_configs;
-        known.get(self, address, "", LONG_TTL, ask).await
+        let cache = &self.cluster.broker_configs;
+        cache.get(self, address, "", LONG_TTL, fetch).await
     }
 
     pub(crate) async fn name_server_addresses(&self) -> CachedAdminResponse<Vec<String>> {
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             let addresses = admin.name_server_addresses().await?;
             let sorted: BTreeSet<String> = addresses.iter().map(ToString::to_string).collect();
             Ok(sorted.into_iter().collect())
         };
-        let known = &self.cluster.name_server_addresses;
-        known.get(self, NAME_SERVERS, "", DETAIL_TTL, ask).await
+        let cache = &self.cluster.name_server_addresses;
+        cache.get(self, NAME_SERVERS, "", DETAIL_TTL, fetch).await
     }
 
-    /// What each name server says by itself, with its address.
+    /// The report of each name server, with its address.
     pub(crate) async fn name_servers(
         &self,
     ) -> Vec<(String, CachedAdminResponse<NameServerReport>)> {
         let addresses = self.name_server_addresses().await.value.unwrap_or_default();
-        let asked = addresses.iter().map(async |address| {
+        let requests = addresses.iter().map(async |address| {
             let server = address.clone();
-            let ask = |admin: AdminClient| async move {
-                let began = Instant::now();
+            let fetch = |admin: AdminClient| async move {
+                let started_at = Instant::now();
                 let (cluster, missing_groups) =
                     admin.cluster_info_and_missing_groups(&server).await?;
                 Ok(NameServerReport {
                     cluster,
                     missing_groups,
-                    latency_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+                    latency_ms: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
                 })
             };
-            let known = &self.cluster.name_server_reports;
-            let report = known.get(self, address, "", DETAIL_TTL, ask).await;
+
+            let cache = &self.cluster.name_server_reports;
+            let report = cache.get(self, address, "", DETAIL_TTL, fetch).await;
             (address.clone(), report)
         });
-        join_all(asked).await
+        join_all(requests).await
     }
 
-    /// The controller in a name server. One without a controller refuses.
+    /// The metadata of the controller in a name server. A name server without a controller rejects
+    /// the request.
     pub(crate) async fn controller(
         &self,
         address: &str,
     ) -> CachedAdminResponse<GetMetaDataResponseHeader> {
         let server = address.to_owned();
-        let ask = |admin: AdminClient| async move { admin.controller_metadata(&server).await };
-        let known = &self.cluster.controllers;
-        known.get(self, address, "", DETAIL_TTL, ask).await
+        let fetch = |admin: AdminClient| async move { admin.controller_metadata(&server).await };
+        let cache = &self.cluster.controllers;
+        cache.get(self, address, "", DETAIL_TTL, fetch).await
     }
 
-    /// The users of one of so many brokers, by name.
+    /// The users of a broker, by name. The TTL grows with `broker_count`.
     pub(crate) async fn users(
         &self,
         address: &str,
-        brokers: usize,
+        broker_count: usize,
     ) -> CachedAdminResponse<BTreeMap<String, UserSettings>> {
         let broker = address.to_owned();
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             let (users, acls) =
                 futures::join!(admin.users(&broker, ""), admin.acls(&broker, "", ""));
             let users = unless_forbidden(users)?;
@@ -669,20 +714,22 @@ impl AdminResponseCacheReader {
                 acls.unwrap_or_default(),
             ))
         };
-        let known = &self.cluster.users;
-        let fresh = cluster_wide_ttl(brokers, 8);
-        known.get(self, address, "", fresh, ask).await
+
+        let cache = &self.cluster.users;
+        let ttl = cluster_wide_ttl(broker_count, 8);
+        cache.get(self, address, "", ttl, fetch).await
     }
 
-    /// The topics with a quota on one of so many brokers, and the version of its table.
+    /// The quotas of the topics on a broker, and the version of its topic table. The TTL grows with
+    /// `broker_count`.
     pub(crate) async fn topic_quotas(
         &self,
         address: &str,
-        brokers: usize,
+        broker_count: usize,
     ) -> CachedAdminResponse<(DataVersion, BTreeMap<String, Quota>)> {
         let broker = address.to_owned();
         let last = self.cluster.topic_quotas.last(address, "");
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             let version = last.as_ref().map(|last| last.0);
             let Some(table) = admin.changed_topic_configs(&broker, version).await? else {
                 return Ok(last.as_deref().cloned().unwrap_or_default());
@@ -693,20 +740,22 @@ impl AdminResponseCacheReader {
                 quotas_in(topics.map(|(name, topic)| (name, topic.attributes))),
             ))
         };
-        let known = &self.cluster.topic_quotas;
-        let fresh = cluster_wide_ttl(brokers, 8);
-        known.get(self, address, "", fresh, ask).await
+
+        let cache = &self.cluster.topic_quotas;
+        let ttl = cluster_wide_ttl(broker_count, 8);
+        cache.get(self, address, "", ttl, fetch).await
     }
 
-    /// The same for consumer groups.
+    /// The quotas of the consumer groups on a broker, and the version of its group table. The TTL
+    /// grows with `broker_count`.
     pub(crate) async fn group_quotas(
         &self,
         address: &str,
-        brokers: usize,
+        broker_count: usize,
     ) -> CachedAdminResponse<(DataVersion, BTreeMap<String, Quota>)> {
         let broker = address.to_owned();
         let last = self.cluster.group_quotas.last(address, "");
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             let version = last.as_ref().map(|last| last.0);
             let Some(table) = admin.changed_subscription_groups(&broker, version).await? else {
                 return Ok(last.as_deref().cloned().unwrap_or_default());
@@ -717,53 +766,66 @@ impl AdminResponseCacheReader {
                 quotas_in(groups.map(|(name, group)| (name, group.attributes))),
             ))
         };
-        let known = &self.cluster.group_quotas;
-        let fresh = cluster_wide_ttl(brokers, 8);
-        known.get(self, address, "", fresh, ask).await
+
+        let cache = &self.cluster.group_quotas;
+        let ttl = cluster_wide_ttl(broker_count, 8);
+        cache.get(self, address, "", ttl, fetch).await
     }
 
-    /// The offsets of all groups on one of so many brokers.
+    /// The offsets of all consumer groups on a broker. The TTL grows with `broker_count`.
     pub(crate) async fn all_progress(
         &self,
         address: &str,
-        brokers: usize,
+        broker_count: usize,
     ) -> CachedAdminResponse<ConsumeStatsList> {
         let broker = address.to_owned();
-        let ask = |admin: AdminClient| async move {
-            // A broker with very many groups may be too slow for this, but not for the rest.
-            let told = admin.broker_consume_stats(&broker, false).await;
-            told.map_err(|error| as_refusal(&broker, error))
+        let fetch = |admin: AdminClient| async move {
+            // A broker with very many groups may be too slow for this request, but still respond to
+            // others.
+            let result = admin.broker_consume_stats(&broker, false).await;
+            result.map_err(|error| as_refusal(&broker, error))
         };
-        let known = &self.cluster.all_consume_progress;
-        let fresh = known.last(address, "").map_or(LIST_TTL, |last| {
+
+        // A large response costs as much as several requests, so it is refreshed less often.
+        let cache = &self.cluster.all_consume_progress;
+        let ttl_by_size = cache.last(address, "").map_or(LIST_TTL, |last| {
             let groups = last.consume_stats_list.iter().flat_map(BTreeMap::values);
-            let queues: usize = groups.flatten().map(|s| s.offset_table.len()).sum();
-            overview_ttl(brokers * (1 + queues / ROWS_PER_REQUEST))
+            let queues: usize = groups.flatten().map(|stats| stats.offset_table.len()).sum();
+            overview_ttl(broker_count * (1 + queues / ROWS_PER_REQUEST))
         });
-        let fresh = fresh.max(overview_ttl(brokers));
-        known.get(self, address, "", fresh, ask).await
+        let ttl = ttl_by_size.max(overview_ttl(broker_count));
+        cache.get(self, address, "", ttl, fetch).await
     }
 
-    /// Adds the statistics of all masters, with the times of their responses, to the history of a
-    /// group, and reads it.
+    /// Records `reports` in the offset history of a group, and passes that history to `read`.
+    /// `reports` are the statistics of all masters, with the times of their responses.
     pub(crate) fn with_history<T>(
         &self,
         group: &str,
         reports: &[(i64, &ConsumeStats)],
         read: impl FnOnce(&ConsumerGroupHistory) -> T,
     ) -> T {
-        // Anybody can ask for a group that does not exist.
-        if reports.iter().all(|(_, s)| s.offset_table.is_empty()) {
+        // Keep no history for a group without offsets: anybody can request a group that does not
+        // exist.
+        if reports
+            .iter()
+            .all(|(_, stats)| stats.offset_table.is_empty())
+        {
             return read(&ConsumerGroupHistory::default());
         }
+
         let mut histories = self.cluster.offset_histories.lock();
         let now = Instant::now();
-        if histories.swept_at.is_none_or(|at| now - at >= LONG_TTL) {
+        if histories
+            .swept_at
+            .is_none_or(|swept_at| now - swept_at >= LONG_TTL)
+        {
             histories.swept_at = Some(now);
             histories
                 .by_group
                 .retain(|_, (used_at, _)| now - *used_at < EVICT_AFTER);
         }
+
         let entry = histories.by_group.entry(group.to_owned());
         let (used_at, history) = entry.or_insert_with(|| (now, ConsumerGroupHistory::default()));
         *used_at = now;
@@ -779,46 +841,68 @@ impl AdminResponseCacheReader {
             .await
     }
 
-    /// The same for each group with a dead-letter topic; `None` if the topics are not known.
+    /// The dead letters of every group that has a dead-letter topic. Returns `None` if the list of
+    /// topics is not available.
     pub(crate) async fn all_dead_letters(
         &self,
     ) -> Option<BTreeMap<String, Option<DeadLetterSummary>>> {
+        // The TTL of each step grows with the number of requests that it costs.
         let last = self.cluster.topics.last(NAME_SERVERS, "");
-        let fresh = overview_ttl(last.map_or(0, |names| names.len()) / ROWS_PER_REQUEST);
-        let names = self.topics_within(fresh).await.value?;
-        let topics: Vec<(&String, &str)> = names
+        let list_ttl = overview_ttl(last.map_or(0, |names| names.len()) / ROWS_PER_REQUEST);
+        let names = self.topics_within(list_ttl).await.value?;
+        let (topics, groups): (Vec<&String>, Vec<&str>) = names
             .iter()
             .filter_map(|name| Some((name, name.strip_prefix(DLQ_GROUP_TOPIC_PREFIX)?)))
-            .collect();
-        let fresh = overview_ttl(topics.len());
-        let routes = join_all(topics.iter().map(|t| self.route_within(t.0, fresh))).await;
-        let known = routes.iter().filter_map(|route| route.value.as_deref());
-        let fresh = overview_ttl(known.flatten().map(|route| route.broker_datas.len()).sum());
-        let mut sums = Vec::new();
-        for ((topic, _), route) in topics.iter().zip(&routes) {
-            sums.push(async move {
-                let route = route.value.as_deref()?.as_ref();
-                self.sum_dead_letters(topic, route, fresh).await
+            .unzip();
+
+        let route_ttl = overview_ttl(topics.len());
+        let routes = join_all(
+            topics
+                .iter()
+                .map(|topic| self.route_within(topic, route_ttl)),
+        )
+        .await;
+
+        let existing_routes = routes
+            .iter()
+            .filter_map(|route| route.value.as_deref())
+            .flatten();
+        let stats_ttl = overview_ttl(existing_routes.map(|route| route.broker_datas.len()).sum());
+        let mut requests = Vec::new();
+        for (topic, response) in topics.iter().zip(&routes) {
+            requests.push(async move {
+                let route = response.value.as_deref()?.as_ref();
+                self.sum_dead_letters(topic, route, stats_ttl).await
             });
         }
-        let sums = join_all(sums).await;
-        Some(topics.iter().map(|t| t.1.to_owned()).zip(sums).collect())
+        let summaries = join_all(requests).await;
+
+        Some(
+            groups
+                .into_iter()
+                .map(str::to_owned)
+                .zip(summaries)
+                .collect(),
+        )
     }
 
     async fn sum_dead_letters(
         &self,
         topic: &str,
         route: Option<&TopicRouteData>,
-        fresh: Duration,
+        ttl: Duration,
     ) -> Option<DeadLetterSummary> {
         let brokers = route.map(route_brokers).unwrap_or_default();
         let stats = join_all(
             brokers
                 .values()
-                .map(|at| self.topic_stats(at, topic, fresh)),
+                .map(|address| self.topic_stats(address, topic, ttl)),
         )
         .await;
-        let tables: Option<Vec<_>> = stats.iter().map(|known| known.value.as_deref()).collect();
+        let tables: Option<Vec<_>> = stats
+            .iter()
+            .map(|response| response.value.as_deref())
+            .collect();
         tables.map(DeadLetterSummary::of)
     }
 
@@ -826,39 +910,40 @@ impl AdminResponseCacheReader {
         self.topics_within(DETAIL_TTL).await
     }
 
-    async fn topics_within(&self, fresh: Duration) -> CachedAdminResponse<BTreeSet<String>> {
-        let ask = |admin: AdminClient| async move { Ok(admin.topic_list().await?.topic_list) };
+    async fn topics_within(&self, ttl: Duration) -> CachedAdminResponse<BTreeSet<String>> {
+        let fetch = |admin: AdminClient| async move { Ok(admin.topic_list().await?.topic_list) };
         self.cluster
             .topics
-            .get(self, NAME_SERVERS, "", fresh, ask)
+            .get(self, NAME_SERVERS, "", ttl, fetch)
             .await
     }
 
     pub(crate) async fn route(&self, topic: &str) -> CachedAdminResponse<Option<TopicRouteData>> {
         let last = self.cluster.routes.last(NAME_SERVERS, topic);
-        let brokers = last.iter().flat_map(|route| &**route);
-        let mut addresses = brokers
+        let last_route = last.iter().flat_map(|route| &**route);
+        let mut addresses = last_route
             .flat_map(|route| &route.broker_datas)
             .flat_map(|data| data.broker_addrs.values());
-        // Another broker may have become master.
+
+        // If a broker of the route is unresponsive, another one may have become master.
         let is_doubtful = {
-            let silent = self.client.unresponsive_servers.lock();
-            addresses.any(|address| silent.contains_key(address))
+            let unresponsive = self.client.unresponsive_servers.lock();
+            addresses.any(|address| unresponsive.contains_key(address))
         };
-        let fresh = if is_doubtful { DETAIL_TTL } else { LONG_TTL };
-        self.route_within(topic, fresh).await
+        let ttl = if is_doubtful { DETAIL_TTL } else { LONG_TTL };
+        self.route_within(topic, ttl).await
     }
 
     async fn route_within(
         &self,
         topic: &str,
-        fresh: Duration,
+        ttl: Duration,
     ) -> CachedAdminResponse<Option<TopicRouteData>> {
         let name = topic.to_owned();
-        let ask = |admin: AdminClient| async move { admin.topic_route(&name).await };
+        let fetch = |admin: AdminClient| async move { admin.topic_route(&name).await };
         self.cluster
             .routes
-            .get(self, NAME_SERVERS, topic, fresh, ask)
+            .get(self, NAME_SERVERS, topic, ttl, fetch)
             .await
     }
 
@@ -869,10 +954,10 @@ impl AdminResponseCacheReader {
     ) -> CachedAdminResponse<Option<TopicConfig>> {
         let broker = address.to_owned();
         let name = topic.to_owned();
-        let ask = |admin: AdminClient| async move { admin.topic_config(&broker, &name).await };
+        let fetch = |admin: AdminClient| async move { admin.topic_config(&broker, &name).await };
         self.cluster
             .topic_configs
-            .get(self, address, topic, LONG_TTL, ask)
+            .get(self, address, topic, LONG_TTL, fetch)
             .await
     }
 
@@ -880,14 +965,14 @@ impl AdminResponseCacheReader {
         &self,
         address: &str,
         topic: &str,
-        fresh: Duration,
+        ttl: Duration,
     ) -> CachedAdminResponse<TopicStatsTable> {
         let broker = address.to_owned();
         let name = topic.to_owned();
-        let ask = |admin: AdminClient| async move { admin.topic_stats(&broker, &name).await };
+        let fetch = |admin: AdminClient| async move { admin.topic_stats(&broker, &name).await };
         self.cluster
             .topic_stats
-            .get(self, address, topic, fresh, ask)
+            .get(self, address, topic, ttl, fetch)
             .await
     }
 
@@ -898,9 +983,10 @@ impl AdminResponseCacheReader {
     ) -> CachedAdminResponse<GetParentTopicInfoResponseBody> {
         let broker = address.to_owned();
         let name = topic.to_owned();
-        let ask = |admin: AdminClient| async move { admin.parent_topic_info(&broker, &name).await };
-        let known = &self.cluster.lite_parent_topics;
-        known.get(self, address, topic, DETAIL_TTL, ask).await
+        let fetch =
+            |admin: AdminClient| async move { admin.parent_topic_info(&broker, &name).await };
+        let cache = &self.cluster.lite_parent_topics;
+        cache.get(self, address, topic, DETAIL_TTL, fetch).await
     }
 
     pub(crate) async fn lite_topic(
@@ -911,31 +997,33 @@ impl AdminResponseCacheReader {
     ) -> CachedAdminResponse<GetLiteTopicInfoResponseBody> {
         let subject = format!("{parent}/{lite_topic}");
         let [broker, parent, name] = [address, parent, lite_topic].map(str::to_owned);
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             admin.lite_topic_info(&broker, &parent, &name).await
         };
-        let known = &self.cluster.lite_topics;
-        known.get(self, address, &subject, DETAIL_TTL, ask).await
+        let cache = &self.cluster.lite_topics;
+        cache.get(self, address, &subject, DETAIL_TTL, fetch).await
     }
 
-    /// The groups that consume a topic, and whether all masters have told theirs.
+    /// The groups that consume a topic, and whether all masters have responded.
     pub(crate) async fn groups_of(&self, topic: &str) -> (BTreeSet<String>, bool) {
         let masters = self.masters().await.unwrap_or_default();
-        let asked = masters.iter().map(|(_, address)| {
+        let requests = masters.iter().map(|(_, address)| {
             let broker = address.clone();
             let name = topic.to_owned();
-            let ask = |admin: AdminClient| async move {
+            let fetch = |admin: AdminClient| async move {
                 Ok(admin.topic_consume_by_who(&broker, &name).await?.group_list)
             };
             self.cluster
                 .consumer_groups_by_topic
-                .get(self, address, topic, LONG_TTL, ask)
+                .get(self, address, topic, LONG_TTL, fetch)
         });
-        let known = join_all(asked).await;
-        let is_complete = !known.is_empty() && known.iter().all(|known| known.value.is_some());
-        let groups = known
+
+        let responses = join_all(requests).await;
+        let is_complete =
+            !responses.is_empty() && responses.iter().all(|response| response.value.is_some());
+        let groups = responses
             .iter()
-            .filter_map(|known| known.value.as_ref())
+            .filter_map(|response| response.value.as_ref())
             .flat_map(|groups| groups.iter().cloned());
         (groups.collect(), is_complete)
     }
@@ -945,32 +1033,29 @@ impl AdminResponseCacheReader {
         &self,
     ) -> Result<(BTreeSet<String>, UnresponsiveBrokers), ClusterUnavailable> {
         let masters = self.masters().await?;
-        let asked = masters.iter().map(|(_, address)| {
+        let requests = masters.iter().map(|(_, address)| {
             let broker = address.clone();
             let last = self.cluster.consumer_groups.last(address, "");
-            let ask = |admin: AdminClient| async move {
+            let fetch = |admin: AdminClient| async move {
                 let version = last.as_ref().map(|last| last.0);
-                match (
-                    admin.changed_subscription_groups(&broker, version).await?,
-                    last,
-                ) {
-                    (Some(new), _) => Ok((
-                        new.data_version,
-                        new.subscription_group_table.into_keys().collect(),
-                    )),
-                    (None, Some(last)) => Ok((last.0, last.1.clone())),
-                    (None, None) => Ok((DataVersion::default(), BTreeSet::new())),
-                }
+                let Some(table) = admin.changed_subscription_groups(&broker, version).await? else {
+                    return Ok(last.as_deref().cloned().unwrap_or_default());
+                };
+                let names: BTreeSet<String> = table.subscription_group_table.into_keys().collect();
+                Ok((table.data_version, names))
             };
             self.cluster
                 .consumer_groups
-                .get(self, address, "", LIST_TTL, ask)
+                .get(self, address, "", LIST_TTL, fetch)
         });
-        let known = join_all(asked).await;
-        let values = known.iter().filter_map(|known| known.value.as_ref());
+
+        let responses = join_all(requests).await;
+        let values = responses
+            .iter()
+            .filter_map(|response| response.value.as_ref());
         let names = values.flat_map(|groups| groups.1.iter().cloned()).collect();
         let brokers = masters.iter().map(|(broker, _)| broker);
-        Ok((names, missing_brokers(brokers.zip(&known))))
+        Ok((names, missing_brokers(brokers.zip(&responses))))
     }
 
     pub(crate) async fn group_config(
@@ -980,11 +1065,11 @@ impl AdminResponseCacheReader {
     ) -> CachedAdminResponse<Option<SubscriptionGroupConfig>> {
         let broker = address.to_owned();
         let name = group.to_owned();
-        let ask =
+        let fetch =
             |admin: AdminClient| async move { admin.subscription_group(&broker, &name).await };
         self.cluster
             .consumer_group_configs
-            .get(self, address, group, LONG_TTL, ask)
+            .get(self, address, group, LONG_TTL, fetch)
             .await
     }
 
@@ -992,35 +1077,36 @@ impl AdminResponseCacheReader {
         &self,
         address: &str,
         group: &str,
-        fresh: Duration,
+        ttl: Duration,
     ) -> CachedAdminResponse<BrokerConsumeProgress> {
         let broker = address.to_owned();
         let name = group.to_owned();
-        let ask = |admin: AdminClient| async move { admin.consume_progress(&broker, &name).await };
+        let fetch =
+            |admin: AdminClient| async move { admin.consume_progress(&broker, &name).await };
         self.cluster
             .consume_progress
-            .get(self, address, group, fresh, ask)
+            .get(self, address, group, ttl, fetch)
             .await
     }
 
-    /// The connected consumers of a group; `None` within the response if there are none.
+    /// The connected consumers of a group. The response holds `None` if there are none.
     pub(crate) async fn members(
         &self,
         address: &str,
         group: &str,
-        fresh: Duration,
+        ttl: Duration,
     ) -> CachedAdminResponse<Option<ConsumerConnection>> {
         let broker = address.to_owned();
         let name = group.to_owned();
-        let ask =
+        let fetch =
             |admin: AdminClient| async move { admin.consumer_connection(&broker, &name).await };
         self.cluster
             .consumer_connections
-            .get(self, address, group, fresh, ask)
+            .get(self, address, group, ttl, fetch)
             .await
     }
 
-    /// What a consumer says of itself, through a broker that it is connected to.
+    /// The running info of a consumer, requested through a broker that it is connected to.
     pub(crate) async fn consumer_running_info(
         &self,
         address: &str,
@@ -1030,40 +1116,41 @@ impl AdminResponseCacheReader {
         let broker = address.to_owned();
         let name = group.to_owned();
         let id = client.to_owned();
-        let ask = |admin: AdminClient| async move {
-            let told = admin.consumer_running_info(&broker, &name, &id, false);
-            // If the client is slow, this says nothing about its broker.
-            told.await.map_err(|error| as_refusal(&id, error))
+        let fetch = |admin: AdminClient| async move {
+            let request = admin.consumer_running_info(&broker, &name, &id, false);
+            // A slow client must not make its broker count as unresponsive.
+            request.await.map_err(|error| as_refusal(&id, error))
         };
+
         let subject = format!("{group}\n{client}");
         self.cluster
             .running_info
-            .get(self, address, &subject, DETAIL_TTL, ask)
+            .get(self, address, &subject, DETAIL_TTL, fetch)
             .await
     }
 
-    /// The producers of one of so many brokers.
+    /// The producers that are connected to a broker. The TTL grows with `broker_count`.
     pub(crate) async fn producers(
         &self,
         address: &str,
-        brokers: usize,
+        broker_count: usize,
     ) -> CachedAdminResponse<ProducerTableInfo> {
         let broker = address.to_owned();
-        let ask = |admin: AdminClient| async move { admin.producers(&broker).await };
+        let fetch = |admin: AdminClient| async move { admin.producers(&broker).await };
         self.cluster
             .producers
-            .get(self, address, "", cluster_wide_ttl(brokers, 1), ask)
+            .get(self, address, "", cluster_wide_ttl(broker_count, 1), fetch)
             .await
     }
 
-    /// What one of so many brokers holds back.
+    /// The messages that a broker holds back. The TTL grows with `broker_count`.
     pub(crate) async fn pending_messages(
         &self,
         address: &str,
-        brokers: usize,
+        broker_count: usize,
     ) -> CachedAdminResponse<DelayedAndHalfMessageStats> {
         let broker = address.to_owned();
-        let ask = |admin: AdminClient| async move {
+        let fetch = |admin: AdminClient| async move {
             let (timers, levels, config, transactions) = futures::join!(
                 admin.timer_metrics(&broker),
                 admin.topic_stats(&broker, SCHEDULE_TOPIC),
@@ -1072,27 +1159,32 @@ impl AdminResponseCacheReader {
             );
             let timers = unless_forbidden(timers)?;
             Ok(DelayedAndHalfMessageStats {
-                timer_message_count_by_topic: timers
-                    .map(|topics| topics.into_iter().map(|(t, m)| (t, m.count)).collect()),
+                timer_message_count_by_topic: timers.map(|topics| {
+                    topics
+                        .into_iter()
+                        .map(|(topic, metric)| (topic, metric.count))
+                        .collect()
+                }),
                 delay_queues: unless_forbidden(levels)?,
                 delay_levels: config
                     .ok()
-                    .and_then(|c| c.values.get("messageDelayLevel").cloned()),
+                    .and_then(|config| config.values.get("messageDelayLevel").cloned()),
                 half_queue_progress: unless_forbidden(transactions)?,
             })
         };
+
         self.cluster
             .delayed_and_half_stats
-            .get(self, address, "", cluster_wide_ttl(brokers, 4), ask)
+            .get(self, address, "", cluster_wide_ttl(broker_count, 4), fetch)
             .await
     }
 
-    /// Searches that somebody has kept, by name.
+    /// The searches that users have saved, by name.
     pub(crate) async fn saved_searches(&self) -> CachedAdminResponse<BTreeMap<String, String>> {
-        let ask = |admin: AdminClient| async move { admin.kv_list(SEARCHES).await };
+        let fetch = |admin: AdminClient| async move { admin.kv_list(SEARCHES).await };
         self.cluster
             .saved_searches
-            .get(self, NAME_SERVERS, "", DETAIL_TTL, ask)
+            .get(self, NAME_SERVERS, "", DETAIL_TTL, fetch)
             .await
     }
 
@@ -1104,29 +1196,39 @@ impl AdminResponseCacheReader {
     ) -> CachedAdminResponse<Vec<String>> {
         let broker = address.to_owned();
         let sampled = queue.clone();
-        let ask = |admin: AdminClient| async move { admin.newest_tags(&broker, &sampled).await };
+        let fetch = |admin: AdminClient| async move { admin.newest_tags(&broker, &sampled).await };
         let subject = format!("{}\n{}", queue.topic, queue.queue_id);
         self.cluster
             .newest_message_tags
-            .get(self, address, &subject, LONG_TTL, ask)
+            .get(self, address, &subject, LONG_TTL, fetch)
             .await
     }
 
-    /// Adds a value to a trend, and returns the trend: times in milliseconds, and values.
-    pub(crate) fn trend(&self, name: String, value: Option<i64>) -> Vec<(i64, i64)> {
+    /// Adds `value` to the trend `name`, unless the previous point is too recent. Returns all
+    /// points of the trend, as pairs of a time in milliseconds and a value.
+    pub(crate) fn record_trend_sample(&self, name: String, value: Option<i64>) -> Vec<(i64, i64)> {
         let mut trends = self.cluster.lag_history_by_consumer_group.lock();
         let now = now_ms();
+
+        // Make room for a new trend by evicting unused ones. If there are none, it is not recorded.
         if !trends.contains_key(&name) && trends.len() >= MAX_TRENDS {
-            let forget = i64::try_from(EVICT_AFTER.as_millis()).unwrap_or(i64::MAX);
-            trends.retain(|_, points| points.back().is_some_and(|last| now - last.0 < forget));
+            let evict_after_ms = i64::try_from(EVICT_AFTER.as_millis()).unwrap_or(i64::MAX);
+            trends.retain(|_, points| {
+                points
+                    .back()
+                    .is_some_and(|last| now - last.0 < evict_after_ms)
+            });
             if trends.len() >= MAX_TRENDS {
                 return Vec::new();
             }
         }
+
         let points = trends.entry(name).or_default();
-        let apart = i64::try_from(DETAIL_TTL.as_millis()).unwrap_or(0);
+        let min_interval_ms = i64::try_from(DETAIL_TTL.as_millis()).unwrap_or(0);
         if let Some(value) = value
-            && points.back().is_none_or(|last| now - last.0 >= apart)
+            && points
+                .back()
+                .is_none_or(|last| now - last.0 >= min_interval_ms)
         {
             points.push_back((now, value));
             if points.len() > MAX_POINTS {
@@ -1137,7 +1239,7 @@ impl AdminResponseCacheReader {
     }
 }
 
-/// An error after which the server does not count as unresponsive.
+/// Converts an error into a refusal, so that the server does not count as unresponsive.
 fn as_refusal(address: &str, error: AdminError) -> AdminError {
     match error {
         AdminError::Refused { .. } => error,
@@ -1149,8 +1251,8 @@ fn as_refusal(address: &str, error: AdminError) -> AdminError {
     }
 }
 
-/// Sends a request unless the broker is known not to serve it. Returns the response, and whether
-/// that is known now.
+/// Sends a request, unless the broker is known not to support it. Returns the response, and whether
+/// the request is now known to be unsupported.
 async fn unless_unsupported<T>(
     is_unsupported: bool,
     request: impl Future<Output = Result<T, AdminError>>,
@@ -1167,8 +1269,8 @@ async fn unless_unsupported<T>(
     }
 }
 
-/// A broker that refuses a request has nothing of this kind, unless the user has no permission to
-/// ask.
+/// Treats a refusal as "the broker has nothing of this kind", and returns `None` for it. A refusal
+/// for lack of permission remains an error.
 fn unless_forbidden<T>(response: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
     match response {
         Ok(value) => Ok(Some(value)),

@@ -1,4 +1,4 @@
-//! The lag, pace and failures of all consumer groups, for the first page and the health check.
+//! The lag, pace and failures of all consumer groups, for the overview page and the health check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use crate::cache::{AdminResponseCacheReader, now_ms};
 /// A group that has consumed a retry within this time may be failing.
 const RECENT_RETRY_MS: i64 = 60_000;
 
-/// The sums are `None` if a broker has not answered.
+/// The status of all consumer groups. The sums are `None` if a broker has not responded.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ConsumerOverview {
-    /// Without those of the system. The worst come first.
+    /// All groups except system groups, the most urgent first.
     pub(crate) groups: Vec<ConsumerGroupStatus>,
     pub(crate) lag: Option<i64>,
     pub(crate) dead_letters: Option<i64>,
@@ -36,14 +36,16 @@ pub(crate) struct ConsumerGroupStatus {
     pub(crate) dead_letters: Option<DeadLetterSummary>,
     #[serde(flatten)]
     pub(crate) trend: ConsumerGroupTrend,
-    /// It retries many messages, or has a new dead letter.
+    /// Whether the group retries many messages, or has a new dead letter.
     pub(crate) is_failing: bool,
-    /// Messages wait or fail, and only further samples can tell whether that is a problem.
+    /// Whether messages are waiting or failing, but more samples are needed to tell if that is a
+    /// problem.
     pub(crate) needs_more_samples: bool,
 }
 
 impl ConsumerGroupStatus {
-    /// `stats`: of all brokers; `None` if one has not answered.
+    /// `stats` are the group's statistics on all brokers, with their times, or `None` if a broker
+    /// has not responded.
     fn new(
         name: &str,
         stats: Option<&[(i64, &ConsumeStats)]>,
@@ -51,18 +53,24 @@ impl ConsumerGroupStatus {
         dead_letters: Option<DeadLetterSummary>,
         now_ms: i64,
     ) -> Self {
-        let each = || stats.into_iter().flatten().map(|(_, stats)| *stats);
-        let (retries, fresh): (Vec<_>, Vec<_>) = each()
+        let broker_stats = || stats.into_iter().flatten().map(|(_, stats)| *stats);
+        let (retry_queues, regular_queues): (Vec<_>, Vec<_>) = broker_stats()
             .flat_map(|stats| stats.offset_table.iter())
             .partition(|(queue, _)| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
-        let is_suspect = fresh.iter().map(|(_, at)| at.lag()).sum::<i64>() >= MIN_LAG
-            || retries
-                .iter()
-                .any(|(_, at)| now_ms - at.last_timestamp < RECENT_RETRY_MS);
+
+        let regular_lag: i64 = regular_queues
+            .iter()
+            .map(|(_, offsets)| offsets.lag())
+            .sum();
+        let has_recent_retry = retry_queues
+            .iter()
+            .any(|(_, offsets)| now_ms - offsets.last_timestamp < RECENT_RETRY_MS);
+        let is_suspect = regular_lag >= MIN_LAG || has_recent_retry;
+
         Self {
             name: name.to_owned(),
-            lag: stats.map(|_| each().map(consumer_lag).sum()),
-            retry_lag: stats.map(|_| retries.iter().map(|(_, at)| at.lag()).sum()),
+            lag: stats.map(|_| broker_stats().map(consumer_lag).sum()),
+            retry_lag: stats.map(|_| retry_queues.iter().map(|(_, offsets)| offsets.lag()).sum()),
             dead_letters,
             trend,
             is_failing: trend.is_failing(dead_letters, now_ms),
@@ -77,25 +85,28 @@ impl ConsumerGroupStatus {
     }
 }
 
-/// Each call adds a sample to the history of every group.
+/// Collects the status of all consumer groups. Each call also adds a sample to the history of every
+/// group.
 pub(crate) async fn overview(cache: &AdminResponseCacheReader) -> ConsumerOverview {
     let Ok(masters) = cache.masters().await else {
         return ConsumerOverview::default();
     };
-    let asked = masters
+    let requests = masters
         .iter()
         .map(|(_, address)| cache.all_progress(address, masters.len()));
-    let (responses, dead_letters) = join(join_all(asked), cache.all_dead_letters()).await;
-    let is_complete = responses.iter().all(|known| known.value.is_some());
+    let (responses, dead_letters) = join(join_all(requests), cache.all_dead_letters()).await;
+    let is_complete = responses.iter().all(|response| response.value.is_some());
 
     let mut stats_by_group: BTreeMap<&str, Vec<(i64, &ConsumeStats)>> = BTreeMap::new();
-    for known in &responses {
-        let lists = known.value.iter().map(Arc::as_ref);
+    for response in &responses {
+        let lists = response.value.iter().map(Arc::as_ref);
         for (group, stats) in lists.flat_map(|list| list.consume_stats_list.iter().flatten()) {
-            let timed = stats.iter().map(|stats| (known.fetched_at_ms, stats));
-            stats_by_group.entry(group).or_default().extend(timed);
+            let timed_stats = stats.iter().map(|stats| (response.fetched_at_ms, stats));
+            stats_by_group.entry(group).or_default().extend(timed_stats);
         }
     }
+
+    // A group may have dead letters, but no offsets.
     for group in dead_letters.iter().flat_map(BTreeMap::keys) {
         stats_by_group.entry(group).or_default();
     }
@@ -105,18 +116,29 @@ pub(crate) async fn overview(cache: &AdminResponseCacheReader) -> ConsumerOvervi
     let status = |(name, stats): (&&str, &Vec<(i64, &ConsumeStats)>)| {
         let stats = is_complete.then_some(stats.as_slice());
         let trend = stats.map(|stats| cache.with_history(name, stats, |history| history.trend()));
-        let none = Some(DeadLetterSummary::default());
-        let dead = dead_letters
+
+        // A group without a dead-letter topic has no dead letters.
+        let no_dead_letters = Some(DeadLetterSummary::default());
+        let group_dead_letters = dead_letters
             .as_ref()
-            .and_then(|all| all.get(*name).copied().unwrap_or(none));
-        ConsumerGroupStatus::new(name, stats, trend.unwrap_or_default(), dead, now_ms)
+            .and_then(|by_group| by_group.get(*name).copied().unwrap_or(no_dead_letters));
+        ConsumerGroupStatus::new(
+            name,
+            stats,
+            trend.unwrap_or_default(),
+            group_dead_letters,
+            now_ms,
+        )
     };
     let mut groups: Vec<_> = stats_by_group.iter().map(status).collect();
     groups.sort_by_key(|group| std::cmp::Reverse(group.urgency()));
-    let count = |group: &ConsumerGroupStatus| Some(group.dead_letters?.count);
+
+    let dead_letter_count = |group: &ConsumerGroupStatus| Some(group.dead_letters?.count);
     ConsumerOverview {
         lag: is_complete.then(|| groups.iter().filter_map(|group| group.lag).sum()),
-        dead_letters: dead_letters.as_ref().and(groups.iter().map(count).sum()),
+        dead_letters: dead_letters
+            .as_ref()
+            .and(groups.iter().map(dead_letter_count).sum()),
         groups,
     }
 }

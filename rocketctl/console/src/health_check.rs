@@ -1,4 +1,4 @@
-//! Collects the input of the health model, for the first page and for `rocketctl health`.
+//! Collects the input of the health model, for the overview page and for `rocketctl health`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,46 +19,58 @@ use crate::cache::{
 };
 use crate::consumers::{self, ConsumerGroupStatus, ConsumerOverview};
 
-/// Consumer groups that can have findings. The worst come first.
+/// The maximum number of consumer groups with findings. The most urgent ones are chosen.
 const MAX_CONSUMER_GROUPS: usize = 20;
-/// Name servers, brokers and sidecars are asked in turn, and each request may time out.
+/// The time limit for one round of observations. Name servers, brokers and sidecars are queried in
+/// turn, and each request may time out.
 const ROUND_TIMEOUT: Duration = AdminClient::TIMEOUT.saturating_mul(4);
 
-/// Judges a cluster. While it is unclear whether a consumer group keeps up, and nothing is
-/// critical, this samples its offsets for at most `max_sampling_time`. `pod_at` gives the pod of a
-/// server's address, for servers that do not tell it.
+/// Assesses the health of a cluster.
+///
+/// While it is unclear whether a consumer group keeps up, and nothing is critical, this samples the
+/// group's offsets for at most `max_sampling_time`. `pod_at` maps a server's address to its pod
+/// name, for servers that do not report it.
 pub async fn check_health(
     admin: AdminClient,
     max_sampling_time: Duration,
     pod_at: impl Fn(&str) -> Option<String>,
 ) -> ClusterHealth {
     let cache = Arc::new(ClusterAdminResponseCache::new(admin));
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let reader = cache.reader_within(ROUND_TIMEOUT);
         let (mut servers, consumers) =
             join(observe_servers(&reader), consumers::overview(&reader)).await;
-        let name_servers = servers
-            .name_servers
-            .iter_mut()
-            .map(|server| &mut server.name);
-        let brokers = servers
-            .broker_groups
-            .iter_mut()
-            .flat_map(|g| &mut g.brokers);
-        for name in name_servers.chain(brokers.map(|broker| &mut broker.name)) {
-            if let Some(pod) = pod_at(name) {
-                *name = pod;
-            }
-        }
+        use_pod_names(&mut servers, &pod_at);
         let health = assess(servers, &consumers);
-        if health.severity == Some(Severity::Critical)
-            || !consumers.groups.iter().any(|g| g.needs_more_samples)
-            || began.elapsed() + DETAIL_TTL > max_sampling_time
-        {
+
+        let is_critical = health.severity == Some(Severity::Critical);
+        let needs_more_samples = consumers
+            .groups
+            .iter()
+            .any(|group| group.needs_more_samples);
+        let is_out_of_time = started_at.elapsed() + DETAIL_TTL > max_sampling_time;
+        if is_critical || !needs_more_samples || is_out_of_time {
             return health;
         }
         tokio::time::sleep(DETAIL_TTL).await;
+    }
+}
+
+/// Replaces the addresses of name servers and brokers by the names of their pods, where known.
+fn use_pod_names(servers: &mut ClusterObservation, pod_at: &impl Fn(&str) -> Option<String>) {
+    let name_servers = servers
+        .name_servers
+        .iter_mut()
+        .map(|server| &mut server.name);
+    let brokers = servers
+        .broker_groups
+        .iter_mut()
+        .flat_map(|group| &mut group.brokers);
+    for name in name_servers.chain(brokers.map(|broker| &mut broker.name)) {
+        if let Some(pod) = pod_at(name) {
+            *name = pod;
+        }
     }
 }
 
@@ -86,29 +98,35 @@ fn observe_consumer_group(group: &ConsumerGroupStatus) -> ConsumerGroupObservati
 
 pub(crate) async fn observe_servers(cache: &AdminResponseCacheReader) -> ClusterObservation {
     let name_servers = cache.name_servers().await;
-    // One that has just started does not know all groups yet.
+
+    // A name server that has just started does not know all brokers yet, so take the most complete
+    // view of each group.
     let mut groups: BTreeMap<&String, &BrokerData> = BTreeMap::new();
-    let reports = name_servers.iter().filter_map(|(_, r)| r.value.as_deref());
+    let reports = name_servers
+        .iter()
+        .filter_map(|(_, response)| response.value.as_deref());
     for (name, group) in reports.flat_map(|report| &report.cluster.broker_addr_table) {
-        let known = groups.entry(name).or_insert(group);
-        if group.broker_addrs.len() > known.broker_addrs.len() {
-            *known = group;
+        let most_complete = groups.entry(name).or_insert(group);
+        if group.broker_addrs.len() > most_complete.broker_addrs.len() {
+            *most_complete = group;
         }
     }
+
     let broker_count = groups.values().map(|group| group.broker_addrs.len()).sum();
     let mut observations = Vec::new();
     for (name, group) in groups {
-        let brokers = group
+        let requests = group
             .broker_addrs
             .iter()
             .map(|(id, address)| observe_broker(cache, *id, address, broker_count));
         let name = name.clone();
-        let brokers = join_all(brokers);
+        let all_requests = join_all(requests);
         observations.push(async move {
-            let brokers = brokers.await;
+            let brokers = all_requests.await;
             BrokerGroupObservation { name, brokers }
         });
     }
+
     ClusterObservation {
         broker_groups: join_all(observations).await,
         name_servers: name_servers
@@ -137,6 +155,7 @@ async fn observe_broker(
         .value
         .as_ref()
         .and_then(|report| report.runtime.pod_name());
+
     BrokerObservation {
         name: pod.unwrap_or_else(|| address.to_owned()),
         is_registered_as_master: id == MASTER_ID,

@@ -1,8 +1,8 @@
 //! The console: web pages that show a cluster and, if it is allowed, change it.
 //!
-//! `cache` asks name servers and brokers, and keeps the responses for all browsers together.
-//! `pages` makes the data of each page out of them, as plain functions. `web` serves this data as
-//! HTML or JSON.
+//! `cache` queries name servers and brokers, and shares their responses between all browsers.
+//! `pages` builds the data of each page from these responses, in pure functions. `web` serves this
+//! data as HTML or JSON.
 
 mod cache;
 mod consumers;

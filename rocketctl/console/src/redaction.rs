@@ -6,7 +6,7 @@ use protocol::body::{AclInfo, PolicyEntryInfo, UserInfo};
 use protocol::quota::Quota;
 use serde::Serialize;
 
-/// A user on one broker. It has no field for the password.
+/// The settings of a user on one broker. There is deliberately no field for the password.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct UserSettings {
@@ -23,19 +23,23 @@ pub(crate) fn user_settings(
 ) -> BTreeMap<String, UserSettings> {
     let by_subject = acls.into_iter().map(|acl| (acl.subject, acl.policies));
     let mut policies: BTreeMap<_, _> = by_subject.collect();
-    let is = |value: Option<String>, word| value.is_some_and(|v| v.eq_ignore_ascii_case(word));
-    let settings = |user: UserInfo| {
-        let own = policies.remove(&Some(format!("User:{}", user.username)));
-        let entries = own.into_iter().flatten().flat_map(|policy| policy.entries);
+
+    let equals = |value: Option<String>, word| value.is_some_and(|v| v.eq_ignore_ascii_case(word));
+    let to_entry = |user: UserInfo| {
+        let user_policies = policies.remove(&Some(format!("User:{}", user.username)));
+        let entries = user_policies
+            .into_iter()
+            .flatten()
+            .flat_map(|policy| policy.entries);
         let settings = UserSettings {
-            is_super: is(user.user_type, "super"),
-            is_enabled: !is(user.user_status, "disable"),
+            is_super: equals(user.user_type, "super"),
+            is_enabled: !equals(user.user_status, "disable"),
             permissions: entries.collect(),
             quota: user.quota.unwrap_or_default(),
         };
         (user.username, settings)
     };
-    users.into_iter().map(settings).collect()
+    users.into_iter().map(to_entry).collect()
 }
 
 /// Hides the values of keys that may hold a secret. Apache's brokers send them in clear text.

@@ -1,4 +1,4 @@
-//! From an observation to findings.
+//! Derives findings from the observation of a cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -8,7 +8,8 @@ use serde::Serialize;
 
 use crate::finding::{Finding, Reason, Severity};
 use crate::observation::{
-    BrokerGroupObservation, BrokerObservation, ClusterObservation, ProbeResult,
+    BrokerGroupObservation, BrokerObservation, ClusterObservation, ConsumerGroupObservation,
+    ProbeResult,
 };
 
 /// The threshold of the alert `RocketMQDiskNearlyFull`.
@@ -18,77 +19,80 @@ const NEARLY_FULL_DISK_RATIO: f64 = 0.8;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterHealth {
-    /// That of the worst finding; `None` without any.
+    /// The severity of the worst finding; `None` if there are no findings.
     pub severity: Option<Severity>,
-    /// Whether every request to a server has ended. Otherwise findings may be missing.
+    /// Whether every request to a server has finished. If not, findings may be missing.
     pub is_complete: bool,
-    /// The name servers in the client's list.
+    /// The counts of the name servers in the client's address list.
     pub name_servers: ServerCounts,
-    /// A missing group counts as one broker.
+    /// The counts of the brokers. A missing broker group counts as one expected broker.
     pub brokers: ServerCounts,
-    /// The worst first.
+    /// The findings, with the most severe first.
     pub findings: Vec<Finding>,
 }
 
 /// How many servers there should be, and how many of them respond.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ServerCounts {
-    /// Also those that are not registered any more.
+    /// The number of servers that should exist, including those that are no longer registered.
     pub expected: usize,
-    /// Those that respond.
+    /// The number of servers that respond.
     pub online: usize,
 }
 
-/// Judges a cluster. A server whose response is pending causes no finding.
+/// Assesses the health of a cluster. A server whose response is still pending causes no finding.
 pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
-    let probes = || {
+    let name_server_probes = || {
         cluster
             .name_servers
             .iter()
             .map(|server| &server.missing_broker_groups)
     };
     let brokers = || cluster.broker_groups.iter().flat_map(|g| &g.brokers);
-    let unresponsive = Vec::from_iter(
+
+    let down_name_servers = Vec::from_iter(
         cluster
             .name_servers
             .iter()
             .filter(|server| server.missing_broker_groups == ProbeResult::Unresponsive),
     );
+
+    // The groups that a name server reports as missing, and that have no registered broker.
     let missing_groups = BTreeSet::from_iter(
-        probes()
+        name_server_probes()
             .filter_map(ProbeResult::ok)
             .flatten()
             .filter(|name| !cluster.broker_groups.iter().any(|g| g.name == **name)),
     );
-    let is_complete = probes().all(|probe| *probe != ProbeResult::Pending)
+
+    let is_complete = name_server_probes().all(|probe| *probe != ProbeResult::Pending)
         && brokers().all(|broker| broker.state != ProbeResult::Pending);
 
     let mut findings = Vec::new();
-    if unresponsive.len() == cluster.name_servers.len() {
+    if down_name_servers.len() == cluster.name_servers.len() {
         findings.push(Finding::new(Reason::NoNameServer, &[]));
     } else {
-        for server in &unresponsive {
+        for server in &down_name_servers {
             findings.push(Finding::new(Reason::NameServerDown, &[&server.name]));
         }
         if is_complete && cluster.broker_groups.is_empty() && missing_groups.is_empty() {
             findings.push(Finding::new(Reason::NoBroker, &[]));
         }
     }
+
     for name in &missing_groups {
         findings.push(Finding::new(Reason::BrokerGroupMissing, &[name]));
     }
     for group in &cluster.broker_groups {
-        findings.extend(assess_group(group, unresponsive.is_empty()));
+        findings.extend(assess_group(group, down_name_servers.is_empty()));
     }
-    for group in &cluster.consumer_groups {
-        if group.is_falling_behind {
-            let reason = Reason::ConsumerFallingBehind;
-            findings.push(Finding::new(reason, &[&group.name, &group.lag]));
-        }
-        if group.is_failing {
-            findings.push(Finding::new(Reason::ConsumerFailing, &[&group.name]));
-        }
-    }
+    findings.extend(
+        cluster
+            .consumer_groups
+            .iter()
+            .flat_map(assess_consumer_group),
+    );
+
     findings.sort_by_key(|finding| Reverse(finding.description.severity));
 
     let expected_brokers: usize = cluster.broker_groups.iter().map(expected_size).sum();
@@ -97,7 +101,9 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
         is_complete,
         name_servers: ServerCounts {
             expected: cluster.name_servers.len(),
-            online: probes().filter(|probe| probe.has_responded()).count(),
+            online: name_server_probes()
+                .filter(|probe| probe.has_responded())
+                .count(),
         },
         brokers: ServerCounts {
             expected: expected_brokers + missing_groups.len(),
@@ -107,11 +113,24 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
     }
 }
 
+fn assess_consumer_group(group: &ConsumerGroupObservation) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if group.is_falling_behind {
+        let reason = Reason::ConsumerFallingBehind;
+        findings.push(Finding::new(reason, &[&group.name, &group.lag]));
+    }
+    if group.is_failing {
+        findings.push(Finding::new(Reason::ConsumerFailing, &[&group.name]));
+    }
+    findings
+}
+
 fn report(broker: &BrokerObservation) -> Option<&BrokerHealthReport> {
     broker.state.ok()?.report.as_ref()
 }
 
-/// The broker that clients send to, unless it is known not to serve them.
+/// Returns the group's registered master, unless it is unresponsive or reports that it is not the
+/// master.
 fn master(group: &BrokerGroupObservation) -> Option<&BrokerObservation> {
     group.brokers.iter().find(|broker| {
         broker.is_registered_as_master
@@ -120,40 +139,46 @@ fn master(group: &BrokerGroupObservation) -> Option<&BrokerObservation> {
     })
 }
 
+/// Returns the number of brokers that the group should have.
 fn expected_size(group: &BrokerGroupObservation) -> usize {
-    let size = match master(group) {
+    let reports = || group.brokers.iter().filter_map(report);
+    let reported_size = match master(group) {
         Some(master) => report(master).map(|report| report.replicas.expected),
-        None => group
-            .brokers
-            .iter()
-            .filter_map(report)
-            .map(|report| report.replicas.expected)
-            .max(),
+        None => reports().map(|report| report.replicas.expected).max(),
     };
-    let lacks_master = !group.brokers.iter().any(|b| b.is_registered_as_master)
-        && !group
-            .brokers
-            .iter()
-            .filter_map(report)
-            .any(|report| report.elects_master);
-    (group.brokers.len() + usize::from(lacks_master)).max(size.unwrap_or(0))
+
+    // With fixed roles, a master that is not registered is one more broker than the registered
+    // ones. With elections, any registered broker may become the master.
+    let has_registered_master = group.brokers.iter().any(|b| b.is_registered_as_master);
+    let elects_master = reports().any(|report| report.elects_master);
+    let lacks_fixed_master = !has_registered_master && !elects_master;
+    let min_size = group.brokers.len() + usize::from(lacks_fixed_master);
+
+    min_size.max(reported_size.unwrap_or(0))
 }
 
 fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) -> Vec<Finding> {
     let name = &group.name;
     let reports = || group.brokers.iter().filter_map(report);
-    let mut findings = Vec::from_iter(match master(group) {
+
+    let replication_finding = match master(group) {
         Some(master) => report(master).and_then(|report| {
             assess_replicas(name, report.replicas.with_registered(group.brokers.len()))
         }),
         None => Some(explain_no_master(group)),
-    });
-    if reports().next().is_some() && reports().all(|report| report.lacks_controller) {
+    };
+    let mut findings = Vec::from_iter(replication_finding);
+
+    let has_reports = reports().next().is_some();
+    if has_reports && reports().all(|report| report.lacks_controller) {
         findings.push(Finding::new(Reason::NoController, &[name]));
     }
+
     for broker in &group.brokers {
         findings.extend(assess_broker(name, broker, all_name_servers_respond));
     }
+
+    // Several brokers of the group may report the same quota.
     for quota in reports().flat_map(|report| &report.exhausted_quotas) {
         let finding = Finding::new(
             Reason::QuotaExhausted,
@@ -163,12 +188,16 @@ fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) 
             findings.push(finding);
         }
     }
+
+    // Report failed sends only if no other finding explains them.
     let is_explained = findings.iter().any(|finding| {
         finding.description.severity == Severity::Critical
             || finding.reason == Reason::QuotaExhausted
     });
-    let statuses = reports().flat_map(|report| report.recent_send_failures.keys().cloned());
-    let statuses = Vec::from_iter(BTreeSet::from_iter(statuses)).join(", ");
+    let failure_statuses: BTreeSet<_> = reports()
+        .flat_map(|report| report.recent_send_failures.keys().cloned())
+        .collect();
+    let statuses = Vec::from_iter(failure_statuses).join(", ");
     if !is_explained && !statuses.is_empty() {
         findings.push(Finding::new(Reason::SendsFailing, &[name, &statuses]));
     }
@@ -181,6 +210,7 @@ fn assess_replicas(group: &str, counts: ReplicaCounts) -> Option<Finding> {
         required,
         in_sync,
     } = &counts;
+
     match (counts.is_under_min_in_sync(), in_sync) {
         (true, 1) => Some(Finding::new(Reason::NoSlaveInSync, &[&group])),
         (true, _) => Some(Finding::new(
@@ -193,21 +223,28 @@ fn assess_replicas(group: &str, counts: ReplicaCounts) -> Option<Finding> {
     }
 }
 
+/// Returns the most specific finding for a group that has no working master.
 fn explain_no_master(group: &BrokerGroupObservation) -> Finding {
     let states = || group.brokers.iter().filter_map(|broker| broker.state.ok());
-    let of_raft = states()
+    let raft_counts = states()
         .filter(|state| state.is_raft_member)
         .find_map(|state| Some(state.report.as_ref()?.replicas));
-    let running = group
+    let running_count = group
         .brokers
         .iter()
         .filter(|broker| broker.state != ProbeResult::Unresponsive)
         .count();
     let problem = states().find_map(|state| state.report.as_ref()?.election_problem.as_ref());
-    match (of_raft, problem) {
-        (Some(counts), _) if running < counts.required => Finding::new(
+
+    match (raft_counts, problem) {
+        (Some(counts), _) if running_count < counts.required => Finding::new(
             Reason::NoMajority,
-            &[&group.name, &counts.required, &counts.expected, &running],
+            &[
+                &group.name,
+                &counts.required,
+                &counts.expected,
+                &running_count,
+            ],
         ),
         (_, Some(problem)) => Finding::new(Reason::CannotElectMaster, &[&group.name, problem]),
         _ => Finding::new(Reason::NoMaster, &[&group.name]),
@@ -224,6 +261,7 @@ fn assess_broker(
         let subject: [&dyn ToString; 2] = [&broker.name, &group];
         findings.push(Finding::new(reason, &[&subject[..], details].concat()));
     };
+
     match &broker.state {
         ProbeResult::Pending => {}
         ProbeResult::Unresponsive => add(Reason::BrokerDown, &[]),
@@ -235,7 +273,10 @@ fn assess_broker(
             } else if let Some(ratio) = state.disk_ratio.filter(|r| *r > NEARLY_FULL_DISK_RATIO) {
                 add(Reason::DiskNearlyFull, &[&(ratio * 100.0).round()]);
             }
-            if let Some(report) = report.filter(|_| all_name_servers_respond)
+
+            // If a name server is down, its own finding explains the missing registration.
+            if all_name_servers_respond
+                && let Some(report) = report
                 && report.registered_name_servers < report.known_name_servers
             {
                 add(
@@ -245,6 +286,7 @@ fn assess_broker(
             }
         }
     }
+
     if let Some(error) = &broker.backup_error {
         add(Reason::BackupFailing, &[error]);
     }

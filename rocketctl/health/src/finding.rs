@@ -1,8 +1,8 @@
-//! The kinds of findings, with their sentences.
+//! The kinds of findings, and the texts that describe them.
 
 use serde::Serialize;
 
-/// How much a finding matters.
+/// How serious a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Severity {
@@ -17,15 +17,16 @@ pub enum Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReasonDescription {
-    /// How much it matters.
+    /// The severity of the findings with this reason.
     pub severity: Severity,
-    /// The Prometheus alert of the chart for the same state.
+    /// The Prometheus alert in the Helm chart that fires on the same condition.
     pub alert: Option<&'static str>,
-    /// What is expected and what is there. Each `{}` stands for the next of [`Finding::values`].
+    /// The template of the message, which describes the problem. Each `{}` stands for the next of
+    /// [`Finding::values`].
     pub template: &'static str,
-    /// What that means for senders and consumers.
+    /// What the problem means for producers and consumers.
     pub impact: &'static str,
-    /// What to do.
+    /// How to fix the problem.
     pub remedy: &'static str,
 }
 
@@ -41,7 +42,7 @@ macro_rules! reasons {
             /// All reasons.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// Its severity, alert and sentences.
+            /// Returns the severity, the alert and the texts of this reason.
             pub fn description(self) -> ReasonDescription {
                 match self {
                     $(Self::$name => ReasonDescription {
@@ -68,16 +69,16 @@ reasons! {
         "Start the brokers, and check their namesrvAddr.";
     BrokerGroupMissing: Critical, Some("RocketMQBrokerGroupMissing"),
         "No broker of {} is registered any more.",
-        "Its messages cannot be consumed, and topics that only it has take no sends.",
+        "The group's messages cannot be consumed, and sending fails for topics that exist only on this group.",
         "Start its brokers. If it was removed on purpose, run mqadmin wipeWritePerm -b with its name.";
     NoMaster: Critical, Some("RocketMQNoMaster"),
         "{} has no master that responds.",
         "Sends to this group fail. Consumers may still read from its slaves.",
-        "Start or restart the master. A group with elections gets a new one within seconds.";
+        "Start or restart the master. A group with automatic failover elects a new master within seconds.";
     CannotElectMaster: Critical, Some("RocketMQCannotElectMaster"),
         "{} has no master: {}.",
         "Sends to this group fail.",
-        "Start the missing members. rocketctl cluster failover shows what each one has.";
+        "Start the missing members. rocketctl cluster failover shows the state of the group.";
     NoMajority: Critical, Some("RocketMQNoMaster"),
         "{} has no majority: it needs {} of its {} brokers and has {}.",
         "It elects no leader, so sends to this group fail.",
@@ -92,7 +93,7 @@ reasons! {
         "Start or restart the missing brokers, and check their connection to the master.";
     StoreNotWritable: Critical, Some("RocketMQRefusesMessages"),
         "The broker {} of {} stores no messages: {}.",
-        "Sends to this broker fail, and as a slave it copies nothing.",
+        "Sending to this broker fails. If it is a slave, it stops replicating.",
         "Enlarge the volume or shorten the retention. After a disk error, repair the disk and restart the broker.";
     NameServerDown: Warning, Some("RocketMQDown"),
         "The name server {} does not respond.",
@@ -104,8 +105,8 @@ reasons! {
         "Restart it, or check the network.";
     UnderReplicated: Warning, Some("RocketMQReplicaNotInSync"),
         "{} should have {} replicas in sync and has {}.",
-        "Sends succeed, but one more failure can stop them or lose messages.",
-        "Start or restart the missing brokers. One that is catching up only needs time.";
+        "Sending still works, but one more failure can interrupt it or lose messages.",
+        "Start or restart the missing brokers. If a broker is catching up, wait for it.";
     NoController: Warning, Some("RocketMQControllerNoLeader"),
         "{} does not reach its controller.",
         "No slave is promoted if the master fails.",
@@ -116,7 +117,7 @@ reasons! {
         "Check the broker's namesrvAddr and its log.";
     DiskNearlyFull: Warning, Some("RocketMQDiskNearlyFull"),
         "The disk of the broker {} of {} is {} % full.",
-        "By default it deletes unexpired messages at 85 %, and refuses sends at 90 %.",
+        "By default, the broker deletes unexpired messages at 85 %, and rejects new messages at 90 %.",
         "Enlarge the volume or shorten the retention.";
     SendsFailing: Warning, Some("RocketMQSendsFail"),
         "{} has answered sends with {} in the last half minute.",
@@ -133,28 +134,28 @@ reasons! {
     ConsumerFallingBehind: Warning, Some("RocketMQBacklogGrows"),
         "The consumer group {} is slower than its producers: its lag is {} and grows.",
         "Messages wait longer and longer, and may expire before they are consumed.",
-        "Add consumers or make them faster. rocketctl consumer describe has the diagnosis.";
+        "Add consumers or make them faster. Run rocketctl consumer describe for a diagnosis.";
     ConsumerFailing: Warning, Some("RocketMQDeadLetters"),
         "The consumer group {} fails to consume messages.",
         "They are retried, and become dead letters after too many failures.",
         "Fix the consumer, then send its dead letters again with rocketctl dead-letter resend.";
     BrokerStateUnknown: Warning, None,
         "The broker {} of {} refuses to report its state: {}.",
-        "Its problems are missing here.",
+        "Any problems of this broker are missing from this report.",
         "Use the credentials of a user who may read the cluster.";
 }
 
-/// One difference between what is expected and what is there.
+/// One difference between the expected and the observed state of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Finding {
-    /// Its kind.
+    /// The kind of this finding.
     pub reason: Reason,
-    /// The template with its values.
+    /// The reason's template, with `values` filled in.
     pub message: String,
     /// The names and numbers in the message.
     pub values: Vec<String>,
-    /// What follows from the reason.
+    /// The severity, the alert and the texts that belong to `reason`.
     #[serde(flatten)]
     pub description: ReasonDescription,
 }
@@ -164,14 +165,14 @@ impl Finding {
         let description = reason.description();
         debug_assert_eq!(description.template.matches("{}").count(), values.len());
         let values = Vec::from_iter(values.iter().map(|value| value.to_string()));
-        let filled = description
+        let message_parts = description
             .template
             .split("{}")
             .zip(values.iter().map(String::as_str).chain([""]))
             .flat_map(|(text, value)| [text, value]);
         Self {
             reason,
-            message: filled.collect(),
+            message: message_parts.collect(),
             values,
             description,
         }

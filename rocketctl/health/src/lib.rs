@@ -1,8 +1,8 @@
-//! The health model: [`assess`] compares what a cluster should have with what was observed, and
-//! says what each difference means for clients and what to do (`docs/health.md`).
+//! The health model: [`assess`] compares the expected state of a cluster with the observed state.
+//! For each difference, it describes the impact on clients and a remedy (`docs/health.md`).
 //!
-//! The console's first page and `rocketctl health` show its result. The brokers' metrics have the
-//! same facts ([`protocol::health`]), and each [`Reason`] names the alert that fires on them.
+//! The console's overview page and `rocketctl health` show the result. The brokers export the same
+//! facts as metrics ([`protocol::health`]), and each [`Reason`] names the alert that fires on them.
 
 #![warn(missing_docs)]
 

@@ -1,18 +1,18 @@
-//! The input of the model.
+//! The observed state of a cluster, which is the input of the health model.
 
 use protocol::health::BrokerHealthReport;
 
 /// The outcome of a request to a server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum ProbeResult<T> {
-    /// The request is still on its way.
+    /// The request is still in flight.
     #[default]
     Pending,
     /// The server is stopped, frozen or unreachable.
     Unresponsive,
-    /// It has responded with an error, for example because the user lacks a permission.
+    /// The server has responded with an error, for example because the user lacks a permission.
     Refused(String),
-    /// Its response.
+    /// The server's response.
     Ok(T),
 }
 
@@ -32,7 +32,7 @@ impl<T> ProbeResult<T> {
 /// Everything that was observed of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterObservation {
-    /// Empty if their names cannot be resolved.
+    /// The name servers. The list is empty if their host names cannot be resolved.
     pub name_servers: Vec<NameServerObservation>,
     /// The groups that have a registered broker.
     pub broker_groups: Vec<BrokerGroupObservation>,
@@ -43,42 +43,42 @@ pub struct ClusterObservation {
 /// One name server.
 #[derive(Clone, Debug)]
 pub struct NameServerObservation {
-    /// Its pod, or else `host:port`.
+    /// The name of the name server's pod, or `host:port` if it has no pod.
     pub name: String,
-    /// The broker groups that it misses.
+    /// The broker groups that this name server reports as no longer registered.
     pub missing_broker_groups: ProbeResult<Vec<String>>,
 }
 
 /// The registered brokers with one `brokerName`.
 #[derive(Clone, Debug)]
 pub struct BrokerGroupObservation {
-    /// `brokerName`
+    /// The `brokerName` of the group.
     pub name: String,
-    /// At least one.
+    /// The registered brokers of the group. There is at least one.
     pub brokers: Vec<BrokerObservation>,
 }
 
 /// One registered broker.
 #[derive(Clone, Debug, Default)]
 pub struct BrokerObservation {
-    /// Its pod, or else `host:port`.
+    /// The name of the broker's pod, or `host:port` if it has no pod.
     pub name: String,
-    /// Whether clients send to it.
+    /// Whether the broker is registered as the master, so that producers send to it.
     pub is_registered_as_master: bool,
-    /// What it says about itself.
+    /// The state that the broker reports.
     pub state: ProbeResult<BrokerState>,
-    /// Why its sidecar makes no backups.
+    /// The error that keeps the broker's sidecar from making backups, if any.
     pub backup_error: Option<String>,
 }
 
-/// What a broker says about itself.
+/// The state that a broker reports about itself.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BrokerState {
-    /// `None` for a broker of Apache RocketMQ.
+    /// The broker's health report; `None` for an Apache RocketMQ broker.
     pub report: Option<BrokerHealthReport>,
-    /// Whether it is a member of a `dledger` group.
+    /// Whether the broker is a member of a `dledger` group.
     pub is_raft_member: bool,
-    /// The used part of the CommitLog's disk, from 0 to 1.
+    /// The used fraction of the CommitLog's disk, from 0 to 1.
     pub disk_ratio: Option<f64>,
 }
 
@@ -87,10 +87,10 @@ pub struct BrokerState {
 pub struct ConsumerGroupObservation {
     /// The name of the group.
     pub name: String,
-    /// Messages that it has not committed.
+    /// The number of messages past the group's committed offsets.
     pub lag: i64,
-    /// Whether its lag grows steadily.
+    /// Whether the group's lag grows steadily.
     pub is_falling_behind: bool,
-    /// Whether it retries many messages, or fails to consume messages.
+    /// Whether the group retries many messages, or fails to consume messages.
     pub is_failing: bool,
 }

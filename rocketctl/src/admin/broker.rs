@@ -37,7 +37,7 @@ pub(crate) struct BrokerStatusArgs {
 pub(crate) struct BrokerConfigArgs {
     #[command(flatten)]
     which: BrokerSelector,
-    /// Change these keys in the running broker
+    /// Set these configuration keys on the running broker
     #[arg(value_name = "KEY=VALUE")]
     changes: Vec<String>,
     #[command(flatten)]
@@ -52,14 +52,16 @@ pub(crate) struct BrokerConfigArgs {
 
 #[derive(Args, Debug)]
 struct BrokerSelector {
-    /// One broker: its pod, as in `status`, or host:port (default: every master)
+    /// Select one broker, by its pod name as shown by `status`, or by host:port (default: all
+    /// masters)
     #[arg(short = 'b', long = "broker", value_name = "BROKER")]
     address: Option<String>,
-    /// The master of this broker group, as in `cluster list`
+    /// Select the master of this broker group, as shown by `cluster list`
     #[arg(long, value_name = "NAME", conflicts_with = "address")]
     name: Option<String>,
 }
 
+/// Whether a command only reads from brokers, or changes them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BrokerCommandReadOrChange {
     Read,
@@ -67,7 +69,10 @@ enum BrokerCommandReadOrChange {
 }
 
 impl BrokerSelector {
-    /// A slave stands in for an absent master, except for a change.
+    /// Returns the addresses of the selected brokers.
+    ///
+    /// For reading, a slave stands in for a missing master. For a change, a missing master is an
+    /// error.
     async fn addresses(
         &self,
         admin: &AdminClient,
@@ -76,24 +81,27 @@ impl BrokerSelector {
         if let Some(address) = &self.address {
             return Ok(vec![address.clone()]);
         }
+
         let mut groups = admin.cluster_info().await?.broker_addr_table;
-        let known = Vec::from_iter(masters(&groups).into_keys());
-        ensure!(!known.is_empty(), "no master is registered");
+        let group_names = Vec::from_iter(masters(&groups).into_keys());
+        ensure!(!group_names.is_empty(), "no master is registered");
         if let Some(name) = &self.name {
             ensure!(
-                known.contains(name),
+                group_names.contains(name),
                 "there is no broker {name}; the name servers know {}",
-                and_list(&known)
+                and_list(&group_names)
             );
             groups.retain(|group, _| group == name);
         }
+
         if access == BrokerCommandReadOrChange::Change {
             require_masters(groups.values())?;
         }
         Ok(masters(&groups).into_values().collect())
     }
 
-    /// With an address no name server is needed.
+    /// Returns a client for the selected brokers, and resolves `--broker` to an address. With an
+    /// address, no name server is needed.
     async fn admin(&mut self, global: &GlobalArgs) -> Result<AdminClient> {
         match &mut self.address {
             Some(address) => {
@@ -107,57 +115,66 @@ impl BrokerSelector {
 
 pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<()> {
     match command {
-        BrokerCommand::Status(mut args) => {
-            let admin = args.which.admin(global).await?;
-            let mut all = BTreeMap::new();
-            for address in args
-                .which
-                .addresses(&admin, BrokerCommandReadOrChange::Read)
-                .await?
-            {
-                let mut stats = admin.broker_runtime_info(&address).await?.raw_table;
-                // With one disk, this long key only repeats `commitLogDiskRatio`.
-                let is_of_disk = |key: &str| key.starts_with("commitLogDiskRatio_");
-                if args.output == OutputFormat::Table
-                    && stats.keys().filter(|key| is_of_disk(key)).count() == 1
-                {
-                    stats.retain(|key, _| !is_of_disk(key));
-                }
-                // Other brokers refuse the request.
-                if let Ok(status) = admin.failover_status(&address).await {
-                    stats.extend(failover::member_values(&status));
-                }
-                all.insert(address, stats);
-            }
-            show(&admin, &all, args.output).await
-        }
-        BrokerCommand::Config(mut args) => {
-            let admin = args.which.admin(global).await?;
-            if !args.changes.is_empty() {
-                let addresses = args
-                    .which
-                    .addresses(&admin, BrokerCommandReadOrChange::Change)
-                    .await?;
-                return change_config(&admin, &addresses, &args).await;
-            }
-            let wanted = args.key.as_deref().unwrap_or_default();
-            let mut all = BTreeMap::new();
-            for address in args
-                .which
-                .addresses(&admin, BrokerCommandReadOrChange::Read)
-                .await?
-            {
-                let mut values = admin.broker_config(&address).await?.values;
-                values.retain(|key, _| key.to_lowercase().contains(&wanted.to_lowercase()));
-                all.insert(address, values);
-            }
-            ensure!(
-                all.values().any(|values| !values.is_empty()),
-                "no key contains `{wanted}`"
-            );
-            show(&admin, &all, args.output).await
-        }
+        BrokerCommand::Status(args) => run_status(global, args).await,
+        BrokerCommand::Config(args) => run_config(global, args).await,
     }
+}
+
+async fn run_status(global: &GlobalArgs, mut args: BrokerStatusArgs) -> Result<()> {
+    let admin = args.which.admin(global).await?;
+    let addresses = args
+        .which
+        .addresses(&admin, BrokerCommandReadOrChange::Read)
+        .await?;
+
+    let mut stats_by_address = BTreeMap::new();
+    for address in addresses {
+        let mut stats = admin.broker_runtime_info(&address).await?.raw_table;
+
+        // With a single disk, the long per-disk key only repeats `commitLogDiskRatio`.
+        let is_per_disk = |key: &str| key.starts_with("commitLogDiskRatio_");
+        let has_single_disk = stats.keys().filter(|key| is_per_disk(key)).count() == 1;
+        if args.output == OutputFormat::Table && has_single_disk {
+            stats.retain(|key, _| !is_per_disk(key));
+        }
+
+        // Brokers that are not in controller mode reject this request.
+        if let Ok(status) = admin.failover_status(&address).await {
+            stats.extend(failover::member_values(&status));
+        }
+        stats_by_address.insert(address, stats);
+    }
+
+    show(&admin, &stats_by_address, args.output).await
+}
+
+async fn run_config(global: &GlobalArgs, mut args: BrokerConfigArgs) -> Result<()> {
+    let admin = args.which.admin(global).await?;
+    if !args.changes.is_empty() {
+        let addresses = args
+            .which
+            .addresses(&admin, BrokerCommandReadOrChange::Change)
+            .await?;
+        return change_config(&admin, &addresses, &args).await;
+    }
+
+    let addresses = args
+        .which
+        .addresses(&admin, BrokerCommandReadOrChange::Read)
+        .await?;
+    let key_filter = args.key.as_deref().unwrap_or_default();
+    let mut config_by_address = BTreeMap::new();
+    for address in addresses {
+        let mut values = admin.broker_config(&address).await?.values;
+        values.retain(|key, _| key.to_lowercase().contains(&key_filter.to_lowercase()));
+        config_by_address.insert(address, values);
+    }
+
+    ensure!(
+        config_by_address.values().any(|values| !values.is_empty()),
+        "no key contains `{key_filter}`"
+    );
+    show(&admin, &config_by_address, args.output).await
 }
 
 async fn change_config(
@@ -170,23 +187,27 @@ async fn change_config(
         .iter()
         .map(|c| parse_key_value(c))
         .collect::<Result<BTreeMap<_, _>>>()?;
-    let mut worst = MessageLossToConfirm::Deleted;
+
+    // Check all brokers before changing any, and collect what the changes would do to messages.
+    let mut worst_loss = MessageLossToConfirm::Deleted;
     let mut effects = Vec::new();
     for address in addresses {
-        let present = admin.broker_config(address).await?.values;
+        let current_config = admin.broker_config(address).await?.values;
         let broker = name_at(admin, address).await;
         for (key, new) in &changes {
-            // Brokers accept a change of a key that they do not have. Some keys have a second name.
-            let old = present
+            // Brokers accept a change of an unknown key, so reject it here. The key may be an alias
+            // of the name that the broker reports.
+            let old = current_config
                 .get(key)
-                .or_else(|| present.get(find_key(key)?.name))
+                .or_else(|| current_config.get(find_key(key)?.name))
                 .with_context(|| format!("{broker} has no key {key}; nothing was changed"))?;
+
             let Some(loss) = message_loss(key, old, new) else {
                 continue;
             };
             let verb = match loss {
                 MessageLossToConfirm::Hidden => {
-                    worst = loss;
+                    worst_loss = loss;
                     "hides"
                 }
                 MessageLossToConfirm::Deleted => "can delete",
@@ -196,9 +217,11 @@ async fn change_config(
             ));
         }
     }
+
     if !effects.is_empty() {
-        args.confirm.confirm(worst, &effects.join("; "))?;
+        args.confirm.confirm(worst_loss, &effects.join("; "))?;
     }
+
     for address in addresses {
         let remark = admin.update_broker_config(address, &changes).await?;
         say!(
@@ -211,7 +234,7 @@ async fn change_config(
     Ok(())
 }
 
-/// What the change of a key does to stored messages.
+/// Returns how changing `key` from `old` to `new` can hide or delete stored messages, if it can.
 fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossToConfirm> {
     let is_on = |value: &str| value.eq_ignore_ascii_case("true");
     let number = |value: &str| value.parse::<i64>().ok();
@@ -220,6 +243,7 @@ fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLossToConfirm>
         .is_some_and(|(new, old)| new < old);
     let is_readable =
         |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
+
     let (loss, applies) = match key {
         "brokerPermission" => (
             MessageLossToConfirm::Hidden,
@@ -251,17 +275,18 @@ fn parse_key_value(text: &str) -> Result<(String, String)> {
     }
 }
 
-/// `all` has the keys and values of each address.
+/// Prints the keys and values of each broker.
 async fn show(
     admin: &AdminClient,
-    all: &BTreeMap<String, BTreeMap<String, String>>,
+    values_by_address: &BTreeMap<String, BTreeMap<String, String>>,
     output: OutputFormat,
 ) -> Result<()> {
     if output != OutputFormat::Table {
-        return output.print(all);
+        return output.print(values_by_address);
     }
+
     let mut table = TextTable::new(["BROKER", "KEY", "VALUE"]);
-    for (address, values) in all {
+    for (address, values) in values_by_address {
         let broker = name_at(admin, address).await;
         for (key, value) in values {
             table.row([broker.clone(), key.clone(), sanitize(value).into_owned()]);

@@ -14,7 +14,8 @@ use crate::output::{OutputFormat, TextTable, or_dash, print};
 pub(crate) enum ClusterCommand {
     /// Show all clusters with their brokers, addresses and load
     List(ClusterListArgs),
-    /// Show the master, the members in sync and the last election of groups that elect their master
+    /// Show the master, the in-sync members and the last election of each broker group that elects
+    /// its master
     Failover(ClusterListArgs),
 }
 
@@ -42,10 +43,11 @@ struct ClusterListBrokerRow {
     version: Option<String>,
     in_tps: Option<f64>,
     out_tps: Option<f64>,
-    /// The used part of the disk, from 0 to 1.
+    /// The used fraction of the disk, from 0 to 1.
     disk_ratio: Option<f64>,
     active: bool,
-    /// Why the row has only what the name server knows.
+    /// The error of the request to the broker. If it is set, the row has only the name server's
+    /// data.
     #[serde(skip)]
     failure: Option<AdminError>,
 }
@@ -59,8 +61,12 @@ pub(crate) async fn run(name_servers: &str, command: ClusterCommand) -> Result<(
             if args.output == OutputFormat::Table {
                 print(&failover::summary(&admin).await);
             }
-            let failures = brokers.iter().filter_map(|row| row.failure.as_ref());
-            let failures = Vec::from_iter(failures.map(ToString::to_string));
+
+            let failures: Vec<_> = brokers
+                .iter()
+                .filter_map(|row| row.failure.as_ref())
+                .map(ToString::to_string)
+                .collect();
             ensure!(failures.is_empty(), "{}", failures.join("; "));
             Ok(())
         }
@@ -68,14 +74,15 @@ pub(crate) async fn run(name_servers: &str, command: ClusterCommand) -> Result<(
     }
 }
 
-/// Prints the list for `up`, which calls this from code that is not async.
+/// Prints the broker list from synchronous code, for `rocketctl up`.
 pub(crate) fn print_list(name_servers: &str) -> Result<()> {
-    // The supervisor's runtime uses this thread, and a runtime cannot block inside another one.
+    // Use another thread: the supervisor's runtime uses this one, and a runtime cannot block inside
+    // another runtime.
     std::thread::scope(|scope| {
-        let listed = scope
+        let thread_result = scope
             .spawn(|| block_on(async { Ok(table(&brokers(&admin(name_servers)).await?).text()) }))
             .join();
-        let text = listed.map_err(|_| anyhow::anyhow!("a thread panicked"))??;
+        let text = thread_result.map_err(|_| anyhow::anyhow!("a thread panicked"))??;
         tell!("{}", text.trim_end());
         Ok(())
     })
@@ -83,20 +90,22 @@ pub(crate) fn print_list(name_servers: &str) -> Result<()> {
 
 async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
     let info = admin.cluster_info().await?;
+
     let mut brokers = Vec::new();
     for (cluster, names) in &info.cluster_addr_table {
-        for data in names
+        let groups = names
             .iter()
-            .filter_map(|name| info.broker_addr_table.get(name))
-        {
-            for (id, address) in &data.broker_addrs {
+            .filter_map(|name| info.broker_addr_table.get(name));
+        for group in groups {
+            for (id, address) in &group.broker_addrs {
                 let (stats, failure) = match admin.broker_runtime_info(address).await {
                     Ok(stats) => (stats, None),
                     Err(error) => (BrokerRuntimeInfo::default(), Some(error)),
                 };
+
                 brokers.push(ClusterListBrokerRow {
                     cluster: cluster.clone(),
-                    broker_name: data.broker_name.clone(),
+                    broker_name: group.broker_name.clone(),
                     broker_id: *id,
                     pod: stats.pod_name().or_else(|| local_pod_at(address)),
                     address: address.clone(),
@@ -112,6 +121,7 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
             }
         }
     }
+
     Ok(brokers)
 }
 
@@ -119,21 +129,26 @@ fn table(brokers: &[ClusterListBrokerRow]) -> TextTable {
     let mut table = TextTable::new([
         "CLUSTER", "BROKER", "POD", "ADDRESS", "ROLE", "IN/S", "OUT/S", "DISK",
     ]);
-    for b in brokers {
+
+    for broker in brokers {
+        let role = if broker.broker_id == MASTER_ID {
+            "master"
+        } else {
+            "slave"
+        };
         table.row([
-            b.cluster.clone(),
-            b.broker_name.clone(),
-            or_dash(b.pod.as_ref()),
-            b.address.clone(),
-            if b.broker_id == MASTER_ID {
-                "master"
-            } else {
-                "slave"
-            }
-            .to_owned(),
-            or_dash(b.in_tps.map(|tps| format!("{tps:.1}"))),
-            or_dash(b.out_tps.map(|tps| format!("{tps:.1}"))),
-            or_dash(b.disk_ratio.map(|ratio| format!("{:.0}%", ratio * 100.0))),
+            broker.cluster.clone(),
+            broker.broker_name.clone(),
+            or_dash(broker.pod.as_ref()),
+            broker.address.clone(),
+            role.to_owned(),
+            or_dash(broker.in_tps.map(|tps| format!("{tps:.1}"))),
+            or_dash(broker.out_tps.map(|tps| format!("{tps:.1}"))),
+            or_dash(
+                broker
+                    .disk_ratio
+                    .map(|ratio| format!("{:.0}%", ratio * 100.0)),
+            ),
         ]);
     }
     table

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use admin::{
     AdminClient, ConsumerGroupDescription, ConsumerGroupHistory, ConsumerGroupSummary,
-    LiteTopicLagSummary, OffsetResetTarget, consumer_lag, require_masters,
+    LiteTopicLagSummary, OffsetResetPreviewRow, OffsetResetTarget, consumer_lag, require_masters,
 };
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
-use protocol::body::{MessageQueue, TopicRouteData};
+use protocol::body::TopicRouteData;
 use protocol::response_code::NO_PERMISSION;
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ pub(crate) enum ConsumerCommand {
         #[arg(short = 'o', long, value_enum, default_value_t)]
         output: OutputFormat,
     },
-    /// Show the members and queues of a group, and diagnose why it does not consume
+    /// Show the members and queues of a consumer group, and diagnose problems with its consumption
     Describe {
         /// Consumer group
         group: String,
@@ -33,9 +33,10 @@ pub(crate) enum ConsumerCommand {
         #[arg(short = 'o', long, value_enum, default_value_t)]
         output: OutputFormat,
     },
-    /// Reset the offsets of a group; without --execute only show what would change
+    /// Reset the offsets of a consumer group. Without --execute, only show what would change
     Reset(ConsumerResetArgs),
-    /// Show the offsets of a group for each queue; without --group the totals of all groups
+    /// Show the offsets of a consumer group in each queue. Without --group, show the totals of all
+    /// groups
     Progress(ConsumerProgressArgs),
 }
 
@@ -44,7 +45,7 @@ pub(crate) struct ConsumerProgressArgs {
     /// Consumer group
     #[arg(short = 'g', long)]
     group: Option<String>,
-    /// Topic name
+    /// Show only the queues of this topic
     #[arg(short = 't', long, requires = "group")]
     topic: Option<String>,
     /// Output format
@@ -59,10 +60,11 @@ pub(crate) struct ConsumerResetArgs {
     /// Topic name
     #[arg(short = 't', long)]
     topic: String,
-    /// earliest, latest, a time such as 2026-01-31T12:00:00Z, or a time before now such as -2h
+    /// Where to move the offsets: earliest, latest, a time such as 2026-01-31T12:00:00Z, or a
+    /// relative time such as -2h
     #[arg(long, value_name = "TARGET", value_parser = reset_target, allow_hyphen_values = true)]
     to: OffsetResetTarget,
-    /// Change the offsets
+    /// Apply the reset instead of only showing it
     #[arg(long)]
     execute: bool,
     #[command(flatten)]
@@ -72,9 +74,10 @@ pub(crate) struct ConsumerResetArgs {
     output: OutputFormat,
 }
 
-/// While messages wait or fail, `describe` takes samples of the offsets until they decide whether
-/// the group keeps up, but no more than these.
+/// How often `describe` samples the offsets while a group has a backlog or failures.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
+/// The maximum number of additional samples. Sampling stops earlier once it is clear whether the
+/// group keeps up.
 const MAX_SAMPLES: u32 = 10;
 
 fn reset_target(text: &str) -> Result<OffsetResetTarget> {
@@ -95,13 +98,15 @@ pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<
             output.show(&groups, || print_groups(&groups))
         }
         ConsumerCommand::Describe { group, output } => {
-            let found = describe(&admin, &group).await?;
-            let found = found.with_context(|| format!("no broker knows the group {group}"))?;
-            output.show(&found, || print_description(&found))?;
-            let missing = found.missing.silent.join(", ");
+            let description = describe(&admin, &group)
+                .await?
+                .with_context(|| format!("no broker knows the group {group}"))?;
+            output.show(&description, || print_description(&description))?;
+
+            let silent_brokers = description.missing.silent.join(", ");
             ensure!(
-                missing.is_empty(),
-                "the queues or settings of {missing} are missing"
+                silent_brokers.is_empty(),
+                "the description is incomplete: the queues or settings of {silent_brokers} could not be read"
             );
             Ok(())
         }
@@ -113,24 +118,67 @@ pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<
     }
 }
 
+/// Describes a group, sampling its offsets for as long as the diagnosis needs. Returns `None` if no
+/// broker knows the group.
 async fn describe(admin: &AdminClient, group: &str) -> Result<Option<ConsumerGroupDescription>> {
     let mut history = ConsumerGroupHistory::default();
-    let mut found = admin.describe_group(group, &mut history).await?;
+    let mut description = admin.describe_group(group, &mut history).await?;
+
     for sample in 0..MAX_SAMPLES {
-        if !found.as_ref().is_some_and(|found| found.needs_more_samples) {
+        if !description
+            .as_ref()
+            .is_some_and(|description| description.needs_more_samples)
+        {
             break;
         }
+
         if sample == 0 {
             let limit = format_duration(SAMPLE_INTERVAL * MAX_SAMPLES);
-            eprintln!("messages wait or fail; measuring the rates for up to {limit}");
+            eprintln!(
+                "the group has a backlog or failed messages; measuring its rates for up to {limit}"
+            );
         }
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        found = admin.describe_group(group, &mut history).await?;
+        description = admin.describe_group(group, &mut history).await?;
     }
-    Ok(found)
+
+    Ok(description)
 }
 
 fn print_description(group: &ConsumerGroupDescription) {
+    if group.lite.is_none() || !group.queues.is_empty() {
+        say!("{}", queue_table(group).text());
+    }
+    if let Some(lite) = &group.lite {
+        print_lite_lag(lite);
+    }
+
+    for member in group.members.iter().flatten() {
+        let id = sanitize(&member.client_id);
+        let address = &member.address;
+        say!(
+            "Member: {id} at {address} ({} {})",
+            member.language,
+            member.version
+        );
+    }
+    for subscription in &group.subscriptions {
+        say!(
+            "Subscription: {} {}",
+            subscription.topic,
+            sanitize(&subscription.sub_string)
+        );
+    }
+
+    let rates = group.rates;
+    if let Some((produced, consumed)) = rates.produced_per_second.zip(rates.consumed_per_second) {
+        say!("Messages per second: {produced:.1} produced, {consumed:.1} consumed");
+    }
+
+    print_diagnosis(group);
+}
+
+fn queue_table(group: &ConsumerGroupDescription) -> TextTable {
     let mut table = TextTable::new([
         "TOPIC",
         "BROKER",
@@ -141,8 +189,10 @@ fn print_description(group: &ConsumerGroupDescription) {
         "LAG TIME",
         "MEMBER",
     ]);
+
     for row in &group.queues {
-        let age = row.lag_ms.filter(|_| row.lag > 0).map(i64::unsigned_abs);
+        let lag_ms = if row.lag > 0 { row.lag_ms } else { None };
+        let lag_time = lag_ms.map(|ms| Duration::from_millis(ms.unsigned_abs()));
         table.row([
             row.queue.topic.clone(),
             row.queue.broker_name.clone(),
@@ -150,39 +200,19 @@ fn print_description(group: &ConsumerGroupDescription) {
             row.consumer_offset.to_string(),
             row.broker_offset.to_string(),
             row.lag.to_string(),
-            or_dash(age.map(Duration::from_millis).map(format_duration)),
+            or_dash(lag_time.map(format_duration)),
             or_dash(row.member.as_ref()),
         ]);
     }
-    if group.lite.is_none() || !group.queues.is_empty() {
-        say!("{}", table.text());
-    }
-    if let Some(lite) = &group.lite {
-        print_lite_lag(lite);
-    }
-    for member in group.members.iter().flatten() {
-        let id = sanitize(&member.client_id);
-        let address = &member.address;
-        say!(
-            "Member: {id} at {address} ({} {})",
-            member.language,
-            member.version
-        );
-    }
-    for data in &group.subscriptions {
-        say!(
-            "Subscription: {} {}",
-            data.topic,
-            sanitize(&data.sub_string)
-        );
-    }
-    let rates = group.rates;
-    if let Some((produced, consumed)) = rates.produced_per_second.zip(rates.consumed_per_second) {
-        say!("Messages a second: {produced:.1} produced, {consumed:.1} consumed");
-    }
+    table
+}
+
+/// Prints the findings about a group, and notes on what the diagnosis could not cover.
+fn print_diagnosis(group: &ConsumerGroupDescription) {
     for finding in &group.findings {
         say!("{:?}: {}", finding.level, sanitize(&finding.to_string()));
     }
+
     if !group.missing.refused.is_empty() {
         say!("Note: Refused by {}.", group.missing.refused.join(", "));
     } else if group.findings.is_empty() {
@@ -193,6 +223,7 @@ fn print_description(group: &ConsumerGroupDescription) {
             _ => say!("No problem was found."),
         }
     }
+
     if group.reports_missing && group.lite.is_none() {
         say!("Note: Some members do not report their queues, so the diagnosis is incomplete.");
     }
@@ -205,8 +236,9 @@ fn print_lite_lag(lite: &LiteTopicLagSummary) {
         say!("Lag in the lite topics of {parent}: 0");
         return;
     }
+
     let age = format_duration(Duration::from_millis(lite.lag_ms.unsigned_abs()));
-    say!("Lag in the lite topics of {parent}: {lag}, lag time {age}. The most is in:");
+    say!("Lag in the lite topics of {parent}: {lag}, lag time {age}. The largest lags are:");
     let mut table = TextTable::new(["LITE TOPIC", "LAG"]);
     for row in &lite.lag_count_top_k {
         table.row([
@@ -217,7 +249,7 @@ fn print_lite_lag(lite: &LiteTopicLagSummary) {
     say!("{}", table.text());
 }
 
-/// Fails unless a master has the group, or the user may not ask for it.
+/// Fails if no master has the group. Succeeds if the user lacks the permission to check.
 pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()> {
     let mut failure = anyhow!("no broker knows the group {group}");
     for master in admin.masters(None).await?.values() {
@@ -230,7 +262,8 @@ pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()
     Err(failure)
 }
 
-/// Name servers forget a broker that is down, so only the user can tell whether one is missing.
+/// Prints which brokers a command has covered. Name servers forget a broker that is down, so only
+/// the user can tell whether one is missing.
 pub(super) fn note_covered_brokers(route: &TopicRouteData) {
     let names: Vec<&str> = route
         .broker_datas
@@ -251,6 +284,7 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
         require_masters(&route.broker_datas)?;
     }
     require_group(admin, group).await?;
+
     let mut rows = admin.preview_reset(&route, group, topic, args.to).await?;
     let mut errors = Vec::new();
     if args.execute {
@@ -260,35 +294,27 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
             args.confirm
                 .confirm(MessageLossToConfirm::Hidden, &effect)?;
         }
-        for (broker, outcome) in admin
+
+        // Show only the rows of the brokers on which the reset has succeeded.
+        let outcomes = admin
             .reset_offsets(&route, group, topic, args.to, true)
-            .await
-        {
+            .await;
+        for (broker, outcome) in outcomes {
             if let Err(error) = outcome {
                 rows.retain(|row| row.broker != broker);
                 errors.push(format!("{broker}: {error}"));
             }
         }
     }
-    args.output.show(&rows, || {
-        let mut table = TextTable::new(["BROKER", "QUEUE", "OLD", "NEW", "SKIPPED", "REDELIVERED"]);
-        for row in &rows {
-            table.row([
-                row.broker.clone(),
-                row.queue_id.to_string(),
-                or_dash(row.current),
-                row.new.to_string(),
-                row.skipped.to_string(),
-                row.repeated.to_string(),
-            ]);
-        }
-        table.print();
-    })?;
+
+    args.output.show(&rows, || print_reset(&rows))?;
+
     ensure!(
         errors.is_empty(),
         "the reset failed on {}",
         errors.join("; ")
     );
+
     note_covered_brokers(&route);
     if !args.execute {
         eprintln!("nothing was changed; add --execute to reset the offsets");
@@ -296,30 +322,48 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
     Ok(())
 }
 
+fn print_reset(rows: &[OffsetResetPreviewRow]) {
+    let mut table = TextTable::new(["BROKER", "QUEUE", "OLD", "NEW", "SKIPPED", "REDELIVERED"]);
+    for row in rows {
+        table.row([
+            row.broker.clone(),
+            row.queue_id.to_string(),
+            or_dash(row.current),
+            row.new.to_string(),
+            row.skipped.to_string(),
+            row.repeated.to_string(),
+        ]);
+    }
+    table.print();
+}
+
 async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArgs) -> Result<()> {
     let Some(stats) = admin.group_stats(group, args.topic.as_deref()).await? else {
         bail!("no broker knows the group {group}")
     };
-    // Brokers also answer for groups and topics that they do not have.
+
+    // Brokers return an empty table for an unknown group or topic, so check that both exist.
     if stats.offset_table.is_empty() {
         require_group(admin, group).await?;
         if let Some(topic) = &args.topic {
             admin.require_route(topic).await?;
         }
     }
-    let rows: Vec<(&MessageQueue, Value)> = stats
-        .offset_table
-        .iter()
-        .map(|(queue, o)| {
-            let row = json!({
-                "topic": queue.topic, "brokerName": queue.broker_name, "queueId": queue.queue_id,
-                "brokerOffset": o.broker_offset, "consumerOffset": o.consumer_offset,
-                "diff": o.lag(), "lastTimestamp": o.last_timestamp,
-            });
-            (queue, row)
-        })
-        .collect();
-    let json = json!({"group": group, "diffTotal": consumer_lag(&stats), "queues": rows.iter().map(|(_, r)| r).collect::<Vec<_>>()});
+
+    let mut queues = Vec::new();
+    for (queue, offsets) in stats.offset_table.iter() {
+        queues.push(json!({
+            "topic": queue.topic,
+            "brokerName": queue.broker_name,
+            "queueId": queue.queue_id,
+            "brokerOffset": offsets.broker_offset,
+            "consumerOffset": offsets.consumer_offset,
+            "diff": offsets.lag(),
+            "lastTimestamp": offsets.last_timestamp,
+        }));
+    }
+    let json = json!({"group": group, "diffTotal": consumer_lag(&stats), "queues": queues});
+
     args.output.show(&json, || {
         let mut table = TextTable::new([
             "TOPIC",
@@ -330,15 +374,15 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
             "LAG",
             "LAST MESSAGE",
         ]);
-        for (queue, o) in stats.offset_table.iter() {
+        for (queue, offsets) in stats.offset_table.iter() {
             table.row([
                 queue.topic.clone(),
                 queue.broker_name.clone(),
                 queue.queue_id.to_string(),
-                o.consumer_offset.to_string(),
-                o.broker_offset.to_string(),
-                o.lag().to_string(),
-                time(o.last_timestamp),
+                offsets.consumer_offset.to_string(),
+                offsets.broker_offset.to_string(),
+                offsets.lag().to_string(),
+                time(offsets.last_timestamp),
             ]);
         }
         table.print();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use admin::{
     AdminClient, MessageExt, MessageSearchCriteria, MessageSearchLimits, RunningMessageSearch,
+    SendResult,
 };
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
@@ -21,7 +22,7 @@ use crate::output::{OutputFormat, TextTable, sanitize, time};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum DeadLetterCommand {
-    /// List the dead letters of a group, the newest first
+    /// List the dead letters of a consumer group, newest first
     List {
         /// Consumer group
         group: String,
@@ -32,7 +33,8 @@ pub(crate) enum DeadLetterCommand {
         #[arg(short = 'o', long, value_enum, default_value_t)]
         output: OutputFormat,
     },
-    /// Send copies of dead letters to their group; the dead letters stay until they expire
+    /// Send copies of dead letters back to their consumer group. The originals remain until they
+    /// expire
     Resend(DeadLetterResendArgs),
 }
 
@@ -40,13 +42,13 @@ pub(crate) enum DeadLetterCommand {
 pub(crate) struct DeadLetterResendArgs {
     /// Consumer group
     group: String,
-    /// Message ids, as in `dead-letter list`
+    /// Ids of the messages to resend, as shown by `dead-letter list`
     #[arg(value_name = "ID", required_unless_present = "all")]
     ids: Vec<String>,
     /// Resend all dead letters of the group
     #[arg(long, conflicts_with = "ids")]
     all: bool,
-    /// Send them to their original topic, where every group gets them again
+    /// Send the messages to their original topic instead, so that every group receives them again
     #[arg(long)]
     to_topic: bool,
 }
@@ -76,20 +78,21 @@ fn row(broker: &str, message: &MessageExt) -> DeadLetterRow {
     }
 }
 
-/// The route of a group's dead-letter topic, and its newest messages.
+/// Returns the route of a group's dead-letter topic, and up to `max` of its newest messages.
 async fn newest(
     admin: &AdminClient,
     group: &str,
     max: usize,
 ) -> Result<(TopicRouteData, Vec<DeadLetterRow>)> {
     let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
-    // The first dead letter creates the topic.
+    // The topic does not exist until the group has its first dead letter.
     let Some(route) = admin.topic_route(&topic).await? else {
         require_group(admin, group).await?;
         return Ok(Default::default());
     };
     note_covered_brokers(&route);
-    let all = MessageSearchCriteria {
+
+    let criteria = MessageSearchCriteria {
         to_ms: i64::MAX,
         ..MessageSearchCriteria::default()
     };
@@ -98,14 +101,18 @@ async fn newest(
         max_scanned: usize::MAX,
         timeout: Duration::MAX,
     };
-    let search = RunningMessageSearch::begin(admin, &route, &topic, all, limits, row).await;
-    let found = search.finish(admin).await;
-    let missing = found.missing.silent.join(", ");
-    ensure!(missing.is_empty(), "cannot read {topic} on {missing}");
-    if found.next.is_some() {
+    let search = RunningMessageSearch::begin(admin, &route, &topic, criteria, limits, row).await;
+    let results = search.finish(admin).await;
+
+    let silent_brokers = results.missing.silent.join(", ");
+    ensure!(
+        silent_brokers.is_empty(),
+        "cannot read {topic} on {silent_brokers}"
+    );
+    if results.next.is_some() {
         eprintln!("there are more dead letters than --max {max}");
     }
-    Ok((route, found.messages))
+    Ok((route, results.messages))
 }
 
 pub(crate) async fn run(name_servers: &str, command: DeadLetterCommand) -> Result<()> {
@@ -135,43 +142,57 @@ pub(crate) async fn run(name_servers: &str, command: DeadLetterCommand) -> Resul
 async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> {
     let group = args.group.as_str();
     let (route, mut rows) = newest(admin, group, usize::MAX).await?;
-    // A message that was resent and has failed again is there twice.
-    let mut ids = BTreeSet::new();
-    rows.retain(|row| (args.all || args.ids.contains(&row.id)) && ids.insert(row.id.clone()));
+
+    // A message that was resent and failed again is stored twice. Resend only one copy.
+    let mut selected_ids = BTreeSet::new();
+    rows.retain(|row| {
+        let is_selected = args.all || args.ids.contains(&row.id);
+        is_selected && selected_ids.insert(row.id.clone())
+    });
+
     for id in &args.ids {
-        ensure!(ids.contains(id), "{group} has no dead letter {id}");
+        ensure!(selected_ids.contains(id), "{group} has no dead letter {id}");
     }
-    let mut failed = 0;
+
+    // Resend the oldest message first.
+    let mut failure_count = 0;
     for row in rows.iter().rev() {
-        let sent = async {
-            let message = admin
-                .message_at(&route, &row.queue, row.queue_offset)
-                .await?
-                .context("it has expired")?;
-            let only_group = (!args.to_topic).then_some(group);
-            anyhow::Ok(
-                admin
-                    .resend("rocketctl_producer", &message, only_group)
-                    .await?,
-            )
-        };
         let id = sanitize(&row.id);
-        match sent.await {
+        match resend_one(admin, args, &route, row).await {
             Ok((queue, sent)) => {
-                failed += usize::from(!sent.is_acknowledged());
+                failure_count += usize::from(!sent.is_acknowledged());
                 say!("{}  {id}  {}", sent.status, queue.topic);
             }
             Err(error) => {
-                failed += 1;
+                failure_count += 1;
                 eprintln!("{id}: {error:#}");
             }
         }
     }
+
     ensure!(
-        failed == 0,
-        "{failed} of {} were not resent, or not acknowledged",
+        failure_count == 0,
+        "{failure_count} of {} were not resent, or not acknowledged",
         rows.len()
     );
     say!("resent {} of {group}", plural(rows.len(), "dead letter"));
     Ok(())
+}
+
+/// Reads one dead letter and sends a copy of it. Returns the copy's queue and the broker's response.
+async fn resend_one(
+    admin: &AdminClient,
+    args: &DeadLetterResendArgs,
+    route: &TopicRouteData,
+    row: &DeadLetterRow,
+) -> Result<(MessageQueue, SendResult)> {
+    let message = admin
+        .message_at(route, &row.queue, row.queue_offset)
+        .await?
+        .context("it has expired")?;
+
+    let only_group = (!args.to_topic).then_some(args.group.as_str());
+    Ok(admin
+        .resend("rocketctl_producer", &message, only_group)
+        .await?)
 }

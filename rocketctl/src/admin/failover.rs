@@ -1,4 +1,4 @@
-//! The command `promote`, and what other commands show about groups with failover.
+//! The `promote` command, and the failover status that other commands show.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,29 +18,30 @@ use super::names::{self, PROBE_TIMEOUT, is_called, name_at};
 use crate::confirm::ConfirmArgs;
 use crate::output::{OutputFormat, TextTable, or_dash, print, time};
 
-/// Limit of the wait for the new leader of a dledger group.
+/// How long to wait for the new leader of a dledger group to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit of the wait for the new master in the routes.
+/// How long to wait for the new master to appear in the routes.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Args, Debug)]
 pub(crate) struct PromoteToMasterArgs {
-    /// Broker group, as in `cluster list`; or the pod that becomes the master of its group
+    /// The broker group, as shown by `cluster list`, or the pod that should become the master of
+    /// its group
     #[arg(value_name = "GROUP|POD")]
     group: String,
-    /// The new master: its pod, its address, or its id such as `2` or `n1` (default: the best other
-    /// member)
+    /// The member to promote: its pod, its address, or its id such as `2` or `n1` (default: the
+    /// most suitable other member)
     #[arg(long, value_name = "MEMBER")]
     to: Option<String>,
-    /// If the master is gone, also take a member that may lack acknowledged messages
+    /// If the master is gone, allow promoting a member that may lack acknowledged messages
     #[arg(long)]
     accept_loss: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
 
-/// Who decides the role of a broker.
+/// How the role of a broker is decided, with the status that the broker reports in that mode.
 pub(crate) enum QueriedBrokerElectionStatus {
     Controller(Box<ReplicaFailoverStatus>),
     DLedger(Box<DLedgerStatus>),
@@ -48,6 +49,7 @@ pub(crate) enum QueriedBrokerElectionStatus {
 }
 
 impl QueriedBrokerElectionStatus {
+    /// Finds out the mode of a broker by requesting the status of each mode in turn.
     pub(crate) async fn of(admin: &AdminClient, broker: &str) -> admin::Result<Self> {
         let is_other_mode = |error: &AdminError| {
             let codes = [REQUEST_CODE_NOT_SUPPORTED, response_code::SYSTEM_ERROR];
@@ -72,8 +74,10 @@ pub(crate) fn fixed_roles_error(name: &str) -> anyhow::Error {
 
 pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> Result<()> {
     args.confirm.confirm_loss(args.accept_loss)?;
-    let mut registered = admin.cluster_info().await?.broker_addr_table;
-    let pod = if args.to.is_none() && !registered.contains_key(&args.group) {
+
+    // The argument is either a broker group, or the pod that should become the master.
+    let mut registered_groups = admin.cluster_info().await?.broker_addr_table;
+    let pod = if args.to.is_none() && !registered_groups.contains_key(&args.group) {
         names::find(admin, &args.group).await.ok()
     } else {
         None
@@ -82,68 +86,96 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         Some(pod) => (pod.group.as_str(), Some(pod.address.as_str())),
         None => (args.group.as_str(), args.to.as_deref()),
     };
-    let addresses = registered
+    let addresses: Vec<String> = registered_groups
         .remove(group)
         .map_or_else(Vec::new, |data| data.broker_addrs.into_values().collect());
-    let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
-    let modes = join_all(
-        addresses
-            .iter()
-            .map(|at| QueriedBrokerElectionStatus::of(&impatient, at)),
-    )
-    .await;
-    let mut dledger = Vec::new();
-    let mut is_fixed = false;
-    let mut has_controller = false;
-    let mut failure = None;
-    for (address, mode) in addresses.iter().zip(modes) {
-        match mode {
-            Ok(QueriedBrokerElectionStatus::Controller(_)) => has_controller = true,
-            Ok(QueriedBrokerElectionStatus::DLedger(status)) => {
-                dledger.push(DLedgerReplica::new(admin, address, *status).await);
-            }
-            Ok(QueriedBrokerElectionStatus::Fixed) => is_fixed = true,
-            Err(error) => failure = Some(error),
-        }
-    }
-    if is_fixed && !has_controller {
+
+    let modes = MemberModes::probe(admin, &addresses).await;
+    if modes.has_fixed_role && !modes.has_controller {
         return Err(fixed_roles_error(group));
     }
-    if !dledger.is_empty() {
-        return promote_dledger(admin, group, &dledger, to, args.accept_loss).await;
+    if !modes.dledger_members.is_empty() {
+        return promote_dledger(admin, group, &modes.dledger_members, to, args.accept_loss).await;
     }
+
     // Members without a master may not be registered, so only the controller knows the group.
     let groups = match admin.controller_groups().await {
-        Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) && !has_controller => {
+        Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) && !modes.has_controller => {
             Vec::new()
         }
-        groups => groups?,
+        response => response?,
     };
-    let by_group = groups.iter().find(|status| status.broker_name == group);
-    let by_pod = || {
-        let has_pod = |status: &&BrokerGroupFailoverStatus| {
-            status
-                .members
-                .values()
-                .any(|member| member.report.addresses.pod == group)
-        };
-        let status = groups.iter().find(has_pod).filter(|_| to.is_none())?;
-        Some((status, Some(group)))
+    let Some((status, new_master)) = find_controller_group(&groups, group, to) else {
+        return Err(match modes.last_error {
+            Some(error) => error.into(),
+            None => anyhow!("there is no broker {group}; `rocketctl cluster list` shows the names"),
+        });
     };
-    let Some((status, to)) = by_group.map(|status| (status, to)).or_else(by_pod) else {
-        return Err(failure.map_or_else(
-            || anyhow!("there is no broker {group}; `rocketctl cluster list` shows the names"),
-            Into::into,
-        ));
-    };
-    let group = &status.broker_name;
-    let member = to.map(|to| member_id(status, to)).transpose()?;
-    let address = elect(admin, group, member, args.accept_loss).await?;
-    await_registration(admin, group, &address).await;
+
+    let member = new_master.map(|name| member_id(status, name)).transpose()?;
+    let address = elect(admin, &status.broker_name, member, args.accept_loss).await?;
+    await_registration(admin, &status.broker_name, &address).await;
     Ok(())
 }
 
-/// A member of a dledger group that has answered.
+/// Finds the group that `name` refers to, and returns it with the member to promote, if one is named.
+///
+/// `name` is the name of a group or, unless `to` is given, the pod of the member to promote.
+fn find_controller_group<'a>(
+    groups: &'a [BrokerGroupFailoverStatus],
+    name: &'a str,
+    to: Option<&'a str>,
+) -> Option<(&'a BrokerGroupFailoverStatus, Option<&'a str>)> {
+    if let Some(status) = groups.iter().find(|status| status.broker_name == name) {
+        return Some((status, to));
+    }
+    if to.is_some() {
+        return None;
+    }
+
+    let status = groups.iter().find(|status| {
+        let mut members = status.members.values();
+        members.any(|member| member.report.addresses.pod == name)
+    })?;
+    Some((status, Some(name)))
+}
+
+/// The election modes that the registered members of a broker group report.
+#[derive(Default)]
+struct MemberModes {
+    has_controller: bool,
+    has_fixed_role: bool,
+    dledger_members: Vec<DLedgerReplica>,
+    /// The error of the last member that could not be queried.
+    last_error: Option<AdminError>,
+}
+
+impl MemberModes {
+    /// Queries the brokers at these addresses concurrently.
+    async fn probe(admin: &AdminClient, addresses: &[String]) -> Self {
+        let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
+        let requests = addresses
+            .iter()
+            .map(|address| QueriedBrokerElectionStatus::of(&impatient, address));
+        let responses = join_all(requests).await;
+
+        let mut modes = Self::default();
+        for (address, response) in addresses.iter().zip(responses) {
+            match response {
+                Ok(QueriedBrokerElectionStatus::Controller(_)) => modes.has_controller = true,
+                Ok(QueriedBrokerElectionStatus::DLedger(status)) => {
+                    let member = DLedgerReplica::new(admin, address, *status).await;
+                    modes.dledger_members.push(member);
+                }
+                Ok(QueriedBrokerElectionStatus::Fixed) => modes.has_fixed_role = true,
+                Err(error) => modes.last_error = Some(error),
+            }
+        }
+        modes
+    }
+}
+
+/// A member of a dledger group that has responded to a status request.
 struct DLedgerReplica {
     name: String,
     address: String,
@@ -175,50 +207,61 @@ async fn promote_dledger(
     accept_loss: bool,
 ) -> Result<()> {
     let leader = DLedgerReplica::leader(members).with_context(|| no_dledger_leader(group))?;
-    let find = |to: &str| {
-        let is_meant =
-            |m: &&DLedgerReplica| m.address == to || m.status.self_id == to || is_pod(&m.name, to);
-        members.iter().find(is_meant).with_context(|| {
-            let known = and_list(members.iter().map(|m| &m.name));
-            format!("{group} has no running member {to}; it has {known}")
+    let find_member = |name: &str| {
+        let has_name = |m: &&DLedgerReplica| {
+            m.address == name || m.status.self_id == name || is_pod(&m.name, name)
+        };
+        members.iter().find(has_name).with_context(|| {
+            let member_names = and_list(members.iter().map(|m| &m.name));
+            format!("{group} has no running member {name}; it has {member_names}")
         })
     };
-    let to = to.map(find).transpose()?.map(|m| m.status.self_id.as_str());
-    let name = |id: &str| find(id).map_or_else(|_| id.to_owned(), |m| m.name.clone());
-    let id = transfer_leadership(admin, &leader.address, to, accept_loss, name).await?;
-    if let Ok(new) = find(&id) {
-        await_registration(admin, group, &new.address).await;
+    let name_of_id = |id: &str| find_member(id).map_or_else(|_| id.to_owned(), |m| m.name.clone());
+
+    let target_id = to
+        .map(find_member)
+        .transpose()?
+        .map(|m| m.status.self_id.as_str());
+    let new_id =
+        transfer_leadership(admin, &leader.address, target_id, accept_loss, name_of_id).await?;
+
+    if let Ok(new_leader) = find_member(&new_id) {
+        await_registration(admin, group, &new_leader.address).await;
     }
     Ok(())
 }
 
-/// A number alone is an id, although it is also the end of a pod's name.
-fn is_pod(pod: &str, wanted: &str) -> bool {
-    wanted.contains('-') && is_called(pod, wanted)
+/// Returns whether `name` refers to `pod`. A bare number does not: it is a member id, even though
+/// pod names end in a number too.
+fn is_pod(pod: &str, name: &str) -> bool {
+    name.contains('-') && is_called(pod, name)
 }
 
 pub(crate) fn no_dledger_leader(group: &str) -> String {
     format!("{group} has no leader that could hand over: start a majority of its members")
 }
 
-fn member_id(status: &BrokerGroupFailoverStatus, wanted: &str) -> Result<ReplicaId> {
+/// Returns the id of the member that `name` refers to, by its address, its pod or its id.
+fn member_id(status: &BrokerGroupFailoverStatus, name: &str) -> Result<ReplicaId> {
     let members = status
         .members
         .iter()
         .map(|(id, m)| (*id, &m.report.addresses));
-    let named = members
+    let by_name = members
         .clone()
-        .find(|(_, at)| at.for_clients == wanted || is_pod(&at.pod, wanted));
-    let by_id = wanted.parse().ok().filter(|id| *id > 0);
-    named.map(|(id, _)| id).or(by_id).with_context(|| {
-        let known = members.map(|(id, at)| format!("{} ({})", at.member_name(id), at.for_clients));
+        .find(|(_, addresses)| addresses.for_clients == name || is_pod(&addresses.pod, name));
+    let by_id = name.parse().ok().filter(|id| *id > 0);
+
+    by_name.map(|(id, _)| id).or(by_id).with_context(|| {
         let group = &status.broker_name;
-        let known = and_list(known);
-        format!("{group} has no running member {wanted}; it has {known}")
+        let member_names = and_list(members.map(|(id, addresses)| {
+            format!("{} ({})", addresses.member_name(id), addresses.for_clients)
+        }));
+        format!("{group} has no running member {name}; it has {member_names}")
     })
 }
 
-/// Has the controller elect a master, and prints the result. Returns the master's address.
+/// Asks the controller to elect a master, and prints the result. Returns the master's address.
 pub(crate) async fn elect(
     admin: &AdminClient,
     group: &str,
@@ -236,19 +279,22 @@ pub(crate) async fn elect(
                 .map(|(id, m)| (id, m.report.addresses)),
         );
     }
-    // The controller calls members by their ids.
+
+    // The controller's texts refer to members by id. Show their names instead.
     let with_names = |text: String| {
-        members.iter().fold(text, |text, (id, at)| {
+        members.iter().fold(text, |text, (id, addresses)| {
             text.replace(
                 &format!("member {id} "),
-                &format!("{} ", at.member_name(*id)),
+                &format!("{} ", addresses.member_name(*id)),
             )
         })
     };
+
     let elected = match admin.promote(group, member, accept_loss).await {
         Err(AdminError::Refused { remark, .. }) if !remark.is_empty() => bail!(with_names(remark)),
-        elected => elected?,
+        response => response?,
     };
+
     let line = format!(
         "member {} ({}) is the master of {group} in epoch {}",
         elected.master_broker_id, elected.master_address, elected.master_epoch
@@ -260,7 +306,8 @@ pub(crate) async fn elect(
     Ok(elected.master_address)
 }
 
-/// Has the leader of a dledger group hand over, and prints the result. Returns the new leader's id.
+/// Asks the leader of a dledger group to transfer its leadership, waits for the transfer, and
+/// prints the result. Returns the new leader's id.
 pub(crate) async fn transfer_leadership(
     admin: &AdminClient,
     leader: &str,
@@ -270,34 +317,42 @@ pub(crate) async fn transfer_leadership(
 ) -> Result<String> {
     ensure!(
         !accept_loss,
-        "--accept-loss is not for a dledger group: only a member with all messages can lead it"
+        "--accept-loss does not apply to a dledger group: only a member with all messages can lead it"
     );
-    let old = admin.dledger_status(leader).await?.self_id;
-    if to != Some(old.as_str()) {
+
+    let old_leader_id = admin.dledger_status(leader).await?.self_id;
+    if to != Some(old_leader_id.as_str()) {
         admin.dledger_transfer_leadership(leader, to).await?;
     }
+
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     loop {
         let status = admin.dledger_status(leader).await?;
-        let new = status.leader_id;
+        let leader_id = status.leader_id;
         let group = status.group;
-        if to.map_or(!new.is_empty() && new != old, |to| to == new) {
+
+        let is_transferred = match to {
+            Some(target_id) => leader_id == target_id,
+            None => !leader_id.is_empty() && leader_id != old_leader_id,
+        };
+        if is_transferred {
             say!(
                 "{} is the leader of {group} in term {}",
-                name_of_id(&new),
+                name_of_id(&leader_id),
                 status.term
             );
-            return Ok(new);
+            return Ok(leader_id);
         }
+
         ensure!(
             Instant::now() < deadline,
-            "the member has not taken over {group}: look at its log, and at preferredLeaderId"
+            "the member has not taken over {group}: check its log and the setting preferredLeaderId"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits a moment for the routes, so that the next command finds the new master.
+/// Waits briefly until the name servers list `master`, so that the next command finds it.
 async fn await_registration(admin: &AdminClient, group: &str, master: &str) {
     let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     while Instant::now() < deadline {
@@ -309,8 +364,8 @@ async fn await_registration(admin: &AdminClient, group: &str, master: &str) {
     }
 }
 
-/// The groups of the controller as text, to follow another table. It is empty if the name servers
-/// have no controller or do not answer.
+/// Returns the table of the controller's groups, for printing after another table. The text is
+/// empty if the name servers have no controller or do not respond.
 pub(crate) async fn summary(admin: &AdminClient) -> String {
     let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
     match impatient.controller_groups().await {
@@ -324,7 +379,7 @@ pub(crate) async fn summary(admin: &AdminClient) -> String {
     }
 }
 
-/// Keys and values for `broker status`.
+/// Returns the failover keys and values that `broker status` shows.
 pub(crate) fn member_values(
     status: &ReplicaFailoverStatus,
 ) -> impl Iterator<Item = (String, String)> {
@@ -344,12 +399,13 @@ pub(crate) fn member_values(
         ),
         ("failoverProblem", status.problem.clone()),
     ];
+
     values
         .into_iter()
         .filter_map(|(key, value)| Some((key.to_owned(), value?)))
 }
 
-/// The names in the in-sync set, separated by commas.
+/// Returns the names of the members in the in-sync set, separated by commas.
 fn in_sync_text(state: &ControllerBrokerGroupState) -> String {
     Vec::from_iter(state.in_sync.iter().map(|id| table_name(state, *id))).join(",")
 }
@@ -359,27 +415,33 @@ fn election_text(state: &ControllerBrokerGroupState) -> String {
     format!("{} at {}", election.reason, time(election.time_ms))
 }
 
-/// The pod of a member, or else its address.
+/// Returns the name of a member for tables: its pod, or its address if it has no pod.
 fn table_name(state: &ControllerBrokerGroupState, id: ReplicaId) -> String {
     match state.members.get(&id) {
-        Some(at) if at.pod.is_empty() => at.for_clients.clone(),
+        Some(addresses) if addresses.pod.is_empty() => addresses.for_clients.clone(),
         _ => state.member_name(id),
     }
 }
 
-/// `cluster failover`: the groups of the controller, or else the dledger groups.
+/// Runs `cluster failover`: shows the controller's groups or, without a controller, the dledger
+/// groups.
 pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()> {
     match admin.controller_groups().await {
-        Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) => {}
-        groups => {
-            let groups = groups?;
-            return output.show(&groups, || print(&groups_text(&groups)));
+        Ok(groups) => output.show(&groups, || print(&groups_text(&groups))),
+        Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) => {
+            show_dledger_groups(admin, output).await
         }
+        Err(error) => Err(error.into()),
     }
+}
+
+/// Shows the term, the leader and the followers of each dledger group.
+async fn show_dledger_groups(admin: &AdminClient, output: OutputFormat) -> Result<()> {
     let impatient = admin.clone().with_timeout(PROBE_TIMEOUT);
     let mut table = TextTable::new(["GROUP", "TERM", "LEADER", "FOLLOWERS"]);
     let mut statuses = Vec::new();
     let mut failures = Vec::new();
+
     for (group, data) in admin.cluster_info().await?.broker_addr_table {
         let mut members = Vec::new();
         for address in data.broker_addrs.values() {
@@ -394,6 +456,7 @@ pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()
         if members.is_empty() {
             continue;
         }
+
         let followers = members
             .iter()
             .filter(|m| m.status.state == DLedgerState::Follower);
@@ -405,6 +468,8 @@ pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()
         ]);
         statuses.extend(members.into_iter().map(|m| m.status));
     }
+
+    // Show what is known before reporting the brokers that could not be queried.
     if !statuses.is_empty() {
         output.show(&statuses, || table.print())?;
     }
@@ -419,26 +484,29 @@ pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()
 fn groups_text(groups: &[BrokerGroupFailoverStatus]) -> String {
     let mut table = TextTable::new(["GROUP", "EPOCH", "MASTER", "IN SYNC", "LAST ELECTION"]);
     let mut problems = String::new();
+
     for status in groups {
         let name = &status.broker_name;
         let state = status.state.as_ref();
-        let of =
+        let state_text =
             |text: fn(&ControllerBrokerGroupState) -> String| state.map(text).unwrap_or_default();
         let master = match &status.problem {
             Some(problem) => {
                 problems += &format!("{name} has no master: {problem}\n");
                 "none".to_owned()
             }
-            None => of(|state| table_name(state, state.master)),
+            None => state_text(|state| table_name(state, state.master)),
         };
-        let epoch = of(|state| state.epoch.to_string());
+
+        let epoch = state_text(|state| state.epoch.to_string());
         table.row([
             name.clone(),
             epoch,
             master,
-            of(in_sync_text),
-            of(election_text),
+            state_text(in_sync_text),
+            state_text(election_text),
         ]);
     }
+
     table.text() + &problems
 }

@@ -10,31 +10,33 @@ use crate::client::{admin, local_pod_at};
 use crate::output::{Colour, OutputFormat, coloured, sanitize};
 use crate::time_args::duration;
 
-/// The exit code without a verdict: a wrong option, or a failure of the command itself.
+/// The exit code when the health is unknown, because an option is invalid or the command itself has
+/// failed.
 pub(crate) const EXIT_UNKNOWN: u8 = 3;
 
 #[derive(Args, Debug)]
 #[command(
-    after_long_help = "Exit code: 0 if healthy, 1 with warnings, 2 if something is critical, 3 if the check has failed."
+    after_long_help = "Exit code: 0 if healthy, 1 with warnings, 2 with a critical finding, 3 if the check itself has failed."
 )]
 pub(crate) struct HealthArgs {
-    /// How long to watch consumer groups that have a lag, at most
+    /// The longest time to observe lagging consumer groups, to see whether they keep up
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "25s")]
     sample: Duration,
-    /// The format of the output
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
-/// Returns the exit code.
+/// Checks the cluster, prints the result, and returns the exit code.
 pub(crate) async fn run(name_servers: &str, args: &HealthArgs) -> Result<i32> {
     let health = console::check_health(admin(name_servers), args.sample, local_pod_at).await;
     args.output.show(&health, || print(&health))?;
     anyhow::ensure!(
         health.is_complete || health.severity.is_some(),
-        "not all servers could be asked in time"
+        "the health is unknown: some servers have not responded in time"
     );
-    // As the plugins of Nagios do.
+
+    // These are the exit codes of Nagios plugins.
     Ok(match health.severity {
         None => 0,
         Some(Severity::Warning) => 1,
@@ -53,6 +55,7 @@ fn label(severity: Option<Severity>) -> String {
 fn print(health: &ClusterHealth) {
     let name_servers = health.name_servers;
     let brokers = health.brokers;
+
     say!("Status:        {}", label(health.severity));
     say!(
         "Name servers:  {} of {} online",
@@ -68,6 +71,7 @@ fn print(health: &ClusterHealth) {
             brokers.expected
         );
     }
+
     for finding in &health.findings {
         let description = &finding.description;
         say!();

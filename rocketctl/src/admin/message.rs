@@ -1,8 +1,9 @@
 //! The commands `message view` and `message query`.
 
-use admin::{MessageConsumption, MessageExt, MessageKeyKind, MessageKeyQuery};
+use admin::{AdminClient, MessageConsumption, MessageExt, MessageKeyKind, MessageKeyQuery};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use protocol::body::TopicRouteData;
 use protocol::message::MessageId;
 use serde_json::{Value, json};
 
@@ -12,7 +13,7 @@ use crate::output::{OutputFormat, TextTable, or_dash, sanitize, time};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum MessageCommand {
-    /// Show a message by its id: an offset id, or with --topic the unique id that producers print
+    /// Show a message by its offset id or, with --topic, by the unique id that producers print
     View(MessageViewArgs),
     /// Find messages by key
     Query(MessageQueryArgs),
@@ -22,7 +23,7 @@ pub(crate) enum MessageCommand {
 pub(crate) struct MessageViewArgs {
     /// Message id
     id: String,
-    /// The topic; needed for a unique id
+    /// Topic of the message; required to look up a unique id
     #[arg(short = 't', long)]
     topic: Option<String>,
     /// Output format
@@ -35,7 +36,7 @@ pub(crate) struct MessageQueryArgs {
     /// Topic name
     #[arg(short = 't', long)]
     topic: String,
-    /// One of the keys of the messages
+    /// The message key to search for
     #[arg(short = 'k', long)]
     key: String,
     /// Show at most this many messages
@@ -49,87 +50,98 @@ pub(crate) struct MessageQueryArgs {
 pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<()> {
     let admin = admin(name_servers);
     match command {
-        MessageCommand::View(args) => {
-            let found = match &args.topic {
-                Some(topic) => {
-                    let route = admin.require_route(topic).await?;
-                    admin.find_message(&route, topic, &args.id).await?
-                }
-                None => {
-                    let id = MessageId::parse(&args.id).with_context(|| {
-                        format!(
-                            "`{}` is not an offset id; if it is a unique id, add --topic",
-                            args.id
-                        )
-                    })?;
-                    admin
-                        .view_message(&id.host.to_string(), id.phy_offset)
-                        .await?
-                }
-            };
-            let Some(message) = found else {
-                bail!("no message has the id {}", args.id)
-            };
-            // Whoever may read a message need not be allowed to see the groups.
-            let groups = admin.consumption_of(&message).await.ok();
-            let mut json = value(&message);
-            json["groups"] = json!(groups);
-            args.output.show(&json, || {
-                print(&message);
-                print_consumption(groups.as_deref().unwrap_or_default());
-            })
-        }
-        MessageCommand::Query(args) => {
-            let route = admin.require_route(&args.topic).await?;
-            let found = admin
-                .query_topic(
-                    &route,
-                    &MessageKeyQuery::new(&args.topic, MessageKeyKind::Key, &args.key, args.max),
-                )
-                .await?;
-            let values: Vec<Value> = found.iter().map(value).collect();
-            args.output.show(&values, || {
-                let mut table =
-                    TextTable::new(["ID", "BROKER", "QUEUE", "OFFSET", "STORED", "BODY"]);
-                for m in &found {
-                    let unique = m.properties.get("UNIQ_KEY").unwrap_or(&m.msg_id).clone();
-                    let host = m.store_host.to_string();
-                    let group = route
-                        .broker_datas
-                        .iter()
-                        .find(|group| group.broker_addrs.values().any(|at| *at == host));
-                    table.row([
-                        unique,
-                        group.map_or(host, |group| group.broker_name.clone()),
-                        m.queue_id.to_string(),
-                        m.queue_offset.to_string(),
-                        time(m.store_timestamp),
-                        sanitize(&shown_body(m, 60)).into_owned(),
-                    ]);
-                }
-                table.print();
-            })
-        }
+        MessageCommand::View(args) => view(&admin, &args).await,
+        MessageCommand::Query(args) => query(&admin, &args).await,
     }
 }
 
-pub(crate) fn value(m: &MessageExt) -> Value {
+async fn view(admin: &AdminClient, args: &MessageViewArgs) -> Result<()> {
+    let Some(message) = find_by_id(admin, args).await? else {
+        bail!("no message has the id {}", args.id)
+    };
+
+    // A user who may read a message may still lack the permission to see the groups.
+    let groups = admin.consumption_of(&message).await.ok();
+
+    let mut json = value(&message);
+    json["groups"] = json!(groups);
+    args.output.show(&json, || {
+        print(&message);
+        print_consumption(groups.as_deref().unwrap_or_default());
+    })
+}
+
+/// Looks up a message in the given topic or, without a topic, on the broker that its offset id names.
+async fn find_by_id(admin: &AdminClient, args: &MessageViewArgs) -> Result<Option<MessageExt>> {
+    if let Some(topic) = &args.topic {
+        let route = admin.require_route(topic).await?;
+        return Ok(admin.find_message(&route, topic, &args.id).await?);
+    }
+
+    let id = MessageId::parse(&args.id).with_context(|| {
+        format!(
+            "`{}` is not an offset id; if it is a unique id, add --topic",
+            args.id
+        )
+    })?;
+    Ok(admin
+        .view_message(&id.host.to_string(), id.phy_offset)
+        .await?)
+}
+
+async fn query(admin: &AdminClient, args: &MessageQueryArgs) -> Result<()> {
+    let route = admin.require_route(&args.topic).await?;
+    let key_query = MessageKeyQuery::new(&args.topic, MessageKeyKind::Key, &args.key, args.max);
+    let messages = admin.query_topic(&route, &key_query).await?;
+
+    let values: Vec<Value> = messages.iter().map(value).collect();
+    args.output
+        .show(&values, || print_messages(&messages, &route))
+}
+
+fn print_messages(messages: &[MessageExt], route: &TopicRouteData) {
+    let mut table = TextTable::new(["ID", "BROKER", "QUEUE", "OFFSET", "STORED", "BODY"]);
+    for message in messages {
+        let id = message
+            .properties
+            .get("UNIQ_KEY")
+            .unwrap_or(&message.msg_id);
+        let host = message.store_host.to_string();
+        let group = route
+            .broker_datas
+            .iter()
+            .find(|group| group.broker_addrs.values().any(|address| *address == host));
+
+        table.row([
+            id.clone(),
+            group.map_or(host, |group| group.broker_name.clone()),
+            message.queue_id.to_string(),
+            message.queue_offset.to_string(),
+            time(message.store_timestamp),
+            sanitize(&shown_body(message, 60)).into_owned(),
+        ]);
+    }
+    table.print();
+}
+
+/// Returns a message as JSON.
+pub(crate) fn value(message: &MessageExt) -> Value {
     json!({
-        "offsetId": m.msg_id,
-        "uniqueId": m.properties.get("UNIQ_KEY"),
-        "topic": m.topic,
-        "queueId": m.queue_id,
-        "queueOffset": m.queue_offset,
-        "commitLogOffset": m.physical_offset,
-        "bornTimestamp": m.born_timestamp,
-        "bornHost": m.born_host,
-        "storeTimestamp": m.store_timestamp,
-        "storeHost": m.store_host,
-        "reconsumeTimes": m.reconsume_times,
-        "sysFlag": m.sys_flag,
-        "flag": m.flag,
-        "properties": m.properties,
-        "body": shown_body(m, usize::MAX),
+        "offsetId": message.msg_id,
+        "uniqueId": message.properties.get("UNIQ_KEY"),
+        "topic": message.topic,
+        "queueId": message.queue_id,
+        "queueOffset": message.queue_offset,
+        "commitLogOffset": message.physical_offset,
+        "bornTimestamp": message.born_timestamp,
+        "bornHost": message.born_host,
+        "storeTimestamp": message.store_timestamp,
+        "storeHost": message.store_host,
+        "reconsumeTimes": message.reconsume_times,
+        "sysFlag": message.sys_flag,
+        "flag": message.flag,
+        "properties": message.properties,
+        "body": shown_body(message, usize::MAX),
     })
 }
 
@@ -146,31 +158,33 @@ fn print_consumption(groups: &[MessageConsumption]) {
     table.print();
 }
 
-fn print(m: &MessageExt) {
-    let property = |name: &str| m.properties.get(name).cloned().unwrap_or_default();
-    let host = m.store_host.to_string();
+fn print(message: &MessageExt) {
+    let property = |name: &str| message.properties.get(name).cloned().unwrap_or_default();
+    let host = message.store_host.to_string();
     let broker = local_pod_at(&host).unwrap_or(host);
+
     let rows = [
-        ("Id:", m.unique_id().to_owned()),
-        ("Offset id:", m.msg_id.clone()),
-        ("Topic:", m.topic.clone()),
+        ("Id:", message.unique_id().to_owned()),
+        ("Offset id:", message.msg_id.clone()),
+        ("Topic:", message.topic.clone()),
         ("Tag:", property("TAGS")),
         ("Keys:", property("KEYS")),
-        ("Queue:", m.queue_id.to_string()),
-        ("Offset:", m.queue_offset.to_string()),
-        ("Log offset:", m.physical_offset.to_string()),
-        ("Attempts:", m.reconsume_times.to_string()),
+        ("Queue:", message.queue_id.to_string()),
+        ("Offset:", message.queue_offset.to_string()),
+        ("Log offset:", message.physical_offset.to_string()),
+        ("Attempts:", message.reconsume_times.to_string()),
         (
             "Sent:",
-            format!("{} by {}", time(m.born_timestamp), m.born_host),
+            format!("{} by {}", time(message.born_timestamp), message.born_host),
         ),
         (
             "Stored:",
-            format!("{} on {broker}", time(m.store_timestamp)),
+            format!("{} on {broker}", time(message.store_timestamp)),
         ),
-        ("Properties:", json!(m.properties).to_string()),
-        ("Body:", shown_body(m, usize::MAX)),
+        ("Properties:", json!(message.properties).to_string()),
+        ("Body:", shown_body(message, usize::MAX)),
     ];
+
     for (name, value) in rows {
         say!("{name:<12} {}", sanitize(&value));
     }

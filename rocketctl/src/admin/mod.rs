@@ -1,4 +1,4 @@
-//! Administrative commands: requests of [`admin`] and their results as tables.
+//! Administrative commands, which send requests through [`admin`] and print the results.
 
 pub(crate) mod broker;
 pub(crate) mod cluster;

@@ -1,5 +1,5 @@
-//! The name of a broker in commands and in their output: that of its pod, as `status` shows it, or
-//! its address if it has no pod.
+//! How commands and their output name a broker: by its pod, as `status` shows it, or by its address
+//! if it has no pod.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use protocol::wording::and_list;
 use crate::client::{admin, local_pod_at};
 use crate::global_args::GlobalArgs;
 
-/// Limit for a server that is only asked what it is.
+/// The timeout of a request that only asks a server for its name or mode.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The name of the broker at this address. It is the address if the broker does not tell its pod.
+/// Returns the pod name of the broker at this address, or the address if the broker reports no pod.
 pub(crate) async fn name_at(admin: &AdminClient, address: &str) -> String {
     if let Some(pod) = local_pod_at(address) {
         return pod;
@@ -26,9 +26,10 @@ pub(crate) async fn name_at(admin: &AdminClient, address: &str) -> String {
     pod.unwrap_or_else(|| address.to_owned())
 }
 
-/// Whether the user means this pod: by its name, or by the end of it such as `broker-0-1`.
-pub(crate) fn is_called(pod: &str, wanted: &str) -> bool {
-    let rest = pod.strip_suffix(wanted);
+/// Returns whether `name` refers to `pod`: it is the pod's whole name, or a suffix such as
+/// `broker-0-1`.
+pub(crate) fn is_called(pod: &str, name: &str) -> bool {
+    let rest = pod.strip_suffix(name);
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('-'))
 }
 
@@ -40,57 +41,62 @@ pub(crate) struct RegisteredBroker {
     is_master: bool,
 }
 
-/// The broker with this name, or the master of the broker group with this name.
-pub(crate) async fn find(admin: &AdminClient, wanted: &str) -> Result<RegisteredBroker> {
+/// Finds the broker with this name, or the master of the broker group with this name.
+pub(crate) async fn find(admin: &AdminClient, name: &str) -> Result<RegisteredBroker> {
     let groups = admin.cluster_info().await?.broker_addr_table;
     let replicas = groups.iter().flat_map(|(group, data)| {
         data.broker_addrs
             .iter()
             .map(move |(id, address)| (group, *id, address))
     });
+
     let brokers = join_all(replicas.map(async |(group, id, address)| RegisteredBroker {
         name: name_at(admin, address).await,
         group: group.clone(),
         address: address.clone(),
         is_master: id == MASTER_ID,
     }));
-    select(brokers.await, wanted)
+    select(brokers.await, name)
 }
 
-fn select(brokers: Vec<RegisteredBroker>, wanted: &str) -> Result<RegisteredBroker> {
-    let is_group = brokers.iter().any(|broker| broker.group == wanted);
-    let (mut found, others): (Vec<_>, Vec<_>) = brokers.into_iter().partition(|broker| {
+fn select(brokers: Vec<RegisteredBroker>, name: &str) -> Result<RegisteredBroker> {
+    let is_group = brokers.iter().any(|broker| broker.group == name);
+    let (mut matches, others): (Vec<_>, Vec<_>) = brokers.into_iter().partition(|broker| {
         if is_group {
-            broker.group == wanted && broker.is_master
+            broker.group == name && broker.is_master
         } else {
-            broker.address == wanted || is_called(&broker.name, wanted)
+            broker.address == name || is_called(&broker.name, name)
         }
     });
+
     let names = |brokers: &[RegisteredBroker]| and_list(brokers.iter().map(|b| &b.name));
-    match found.len() {
-        1 => Ok(found.remove(0)),
-        0 if is_group => bail!("{wanted} has no master"),
+    match matches.len() {
+        1 => Ok(matches.remove(0)),
+        0 if is_group => bail!("{name} has no master"),
         0 if others.is_empty() => bail!("no broker is registered"),
         0 => bail!(
-            "there is no broker {wanted}; the name servers know {}",
+            "there is no broker {name}; the name servers know {}",
             names(&others)
         ),
-        _ => bail!("{wanted} is the end of several names: {}", names(&found)),
+        _ => bail!(
+            "{name} is ambiguous, because it matches several brokers: {}",
+            names(&matches)
+        ),
     }
 }
 
-/// The address for the value of `--broker`. Only a name that is not of a local pod needs a name
-/// server.
-pub(crate) async fn address_of(global: &GlobalArgs, wanted: &str) -> Result<String> {
-    if wanted.contains(':') {
-        return Ok(wanted.to_owned());
+/// Resolves the value of `--broker` to an address. A name server is queried only for a name that
+/// does not belong to a local pod.
+pub(crate) async fn address_of(global: &GlobalArgs, broker: &str) -> Result<String> {
+    if broker.contains(':') {
+        return Ok(broker.to_owned());
     }
     let name_servers = global.name_servers()?;
-    // This finds a broker also while it is not registered.
-    if let Some(address) = crate::client::local_broker_named(&name_servers, wanted) {
+    // A local broker is found even while it is not registered.
+    if let Some(address) = crate::client::local_broker_named(&name_servers, broker) {
         return Ok(address);
     }
-    Ok(find(&admin(&name_servers), wanted).await?.address)
+    Ok(find(&admin(&name_servers), broker).await?.address)
 }
 
 #[cfg(test)]
@@ -117,7 +123,7 @@ mod tests {
             ("broker-1", "broker-1 has no master"),
             (
                 "1",
-                "1 is the end of several names: demo-broker-0-1 and demo-broker-1-1",
+                "1 is ambiguous, because it matches several brokers: demo-broker-0-1 and demo-broker-1-1",
             ),
             (
                 "oker-0-0",

@@ -17,8 +17,8 @@ use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum QuotaCommand {
-    /// Set limits of a user, a topic or a consumer group, which count on each broker. Other limits
-    /// stay; 0 removes one
+    /// Set limits for a user, a topic or a consumer group. Each broker enforces them separately.
+    /// Limits that you omit are unchanged, and 0 removes a limit
     Set(QuotaSetArgs),
     /// List all limits
     List(QuotaListArgs),
@@ -45,7 +45,7 @@ impl QuotaScope {
 
 #[derive(Args, Debug)]
 pub(crate) struct QuotaOwnerArgs {
-    /// Whom the quota limits
+    /// What the quota applies to
     #[arg(value_enum)]
     scope: QuotaScope,
     /// Name of the user, topic or group
@@ -67,22 +67,22 @@ pub(crate) struct QuotaSetArgs {
 #[derive(Args, Debug)]
 #[group(required = true, multiple = true)]
 struct QuotaLimitArgs {
-    /// Messages a second that producers may send
+    /// Messages per second that producers may send
     #[arg(long, value_name = "N")]
     messages_in: Option<u64>,
-    /// Bytes a second that producers may send, such as 500000 or 10Mi
+    /// Bytes per second that producers may send, such as 500000 or 10Mi
     #[arg(long, value_name = "SIZE", value_parser = size)]
     bytes_in: Option<u64>,
-    /// Messages a second that consumers may get
+    /// Messages per second that consumers may receive
     #[arg(long, value_name = "N")]
     messages_out: Option<u64>,
-    /// Bytes a second that consumers may get, such as 500000 or 10Mi
+    /// Bytes per second that consumers may receive, such as 500000 or 10Mi
     #[arg(long, value_name = "SIZE", value_parser = size)]
     bytes_out: Option<u64>,
-    /// Connections that may send or consume
+    /// Maximum number of connections that send or consume
     #[arg(long, value_name = "N")]
     connections: Option<u64>,
-    /// Pulls and pops that may wait
+    /// Maximum number of pull and pop requests that may wait for messages at the same time
     #[arg(long, value_name = "N")]
     waiting_polls: Option<u64>,
 }
@@ -93,19 +93,21 @@ fn size(text: &str) -> Result<u64> {
 }
 
 impl QuotaLimitArgs {
-    fn apply(&self, before: Quota) -> Quota {
-        [
+    /// Returns `quota` with the limits that were given on the command line.
+    fn apply(&self, mut quota: Quota) -> Quota {
+        for (kind, limit) in [
             (QuotaKind::MessagesIn, self.messages_in),
             (QuotaKind::BytesIn, self.bytes_in),
             (QuotaKind::MessagesOut, self.messages_out),
             (QuotaKind::BytesOut, self.bytes_out),
             (QuotaKind::Connections, self.connections),
             (QuotaKind::WaitingPolls, self.waiting_polls),
-        ]
-        .into_iter()
-        .fold(before, |quota, (kind, limit)| {
-            limit.map_or(quota, |limit| quota.with(kind, limit))
-        })
+        ] {
+            if let Some(limit) = limit {
+                quota = quota.with(kind, limit);
+            }
+        }
+        quota
     }
 }
 
@@ -128,6 +130,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: QuotaCommand) -> Result<()
                 Quota::default()
             };
             change(global, &owner, remove).await?;
+
             let noun = owner.scope.noun();
             let name = &owner.name;
             ensure!(had_quota.get(), "the {noun} {name} has no quota");
@@ -137,7 +140,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: QuotaCommand) -> Result<()
     }
 }
 
-/// Changes the quota on each master that has its owner.
+/// Applies `change` to the quota on each master that has the user, topic or group.
 async fn change(
     global: &GlobalArgs,
     owner: &QuotaOwnerArgs,
@@ -146,15 +149,16 @@ async fn change(
     let (admin, masters) = masters(global, &owner.target).await?;
     let noun = owner.scope.noun();
     let name = &owner.name;
-    let mut is_known = false;
+
+    let mut owner_exists = false;
     for master in &masters {
-        let changed = match owner.scope {
+        let new_quota = match owner.scope {
             QuotaScope::User => change_user(&admin, master, name, &change).await?,
             QuotaScope::Topic => change_topic(&admin, master, name, &change).await?,
             QuotaScope::Group => change_group(&admin, master, name, &change).await?,
         };
-        if let Some(quota) = changed {
-            is_known = true;
+        if let Some(quota) = new_quota {
+            owner_exists = true;
             let broker = name_at(&admin, master).await;
             say!("{noun} {name} on {broker}: {}", describe(quota));
             if matches!(owner.scope, QuotaScope::User) && !quota.is_empty() {
@@ -162,36 +166,43 @@ async fn change(
             }
         }
     }
-    ensure!(is_known, "there is no {noun} {name}");
+
+    ensure!(owner_exists, "there is no {noun} {name}");
     Ok(())
 }
 
-/// Returns the new quota; `None` if the broker does not have the user.
+/// Changes a user's quota and returns the new one, or `None` if the broker does not have the user.
 async fn change_user(
     admin: &AdminClient,
     broker: &str,
     name: &str,
     change: impl Fn(Quota) -> Quota,
 ) -> Result<Option<Quota>> {
-    let read = async || {
+    let read_quota = async || {
         let user = admin.user(broker, name).await?;
         anyhow::Ok(user.map(|user| user.quota.unwrap_or_default()))
     };
-    let Some(quota) = read().await?.map(change) else {
+    let Some(quota) = read_quota().await?.map(change) else {
         return Ok(None);
     };
+
     let update = UserInfo {
         username: name.to_owned(),
         quota: Some(quota),
         ..UserInfo::default()
     };
     admin.update_user(broker, &update).await?;
-    // Brokers without quotas ignore the field.
-    ensure!(read().await? == Some(quota), "{broker} has no quotas");
+
+    // Read the quota back, because brokers that do not support quotas ignore the field.
+    ensure!(
+        read_quota().await? == Some(quota),
+        "{broker} does not support quotas"
+    );
     Ok(Some(quota))
 }
 
-/// Returns the new quota; `None` if the broker does not have the topic.
+/// Changes a topic's quota and returns the new one, or `None` if the broker does not have the
+/// topic.
 async fn change_topic(
     admin: &AdminClient,
     broker: &str,
@@ -201,9 +212,11 @@ async fn change_topic(
     let Some(mut topic) = admin.topic_config(broker, name).await? else {
         return Ok(None);
     };
+
     let before = topic.attributes.clone();
     let quota = change(Quota::of_attributes(&before));
     quota.write_attributes(&mut topic.attributes);
+
     let changes = admin::attribute_changes(&before, &topic.attributes);
     admin
         .change_topic(broker, &topic, changes.as_deref())
@@ -211,7 +224,8 @@ async fn change_topic(
     Ok(Some(quota))
 }
 
-/// Returns the new quota; `None` if the broker does not have the group.
+/// Changes a group's quota and returns the new one, or `None` if the broker does not have the
+/// group.
 async fn change_group(
     admin: &AdminClient,
     broker: &str,
@@ -221,11 +235,13 @@ async fn change_group(
     let Some(mut group) = admin.subscription_group(broker, name).await? else {
         return Ok(None);
     };
+
     let quota = change(Quota::of_attributes(&group.attributes));
     ensure!(
         !quota.limits().any(|(kind, _)| kind.is_for_sends()),
-        "a consumer group sends nothing: limit --messages-out or --bytes-out"
+        "a consumer group does not send messages: use --messages-out or --bytes-out instead"
     );
+
     let mut after = group.attributes.clone();
     quota.write_attributes(&mut after);
     group.attributes = admin::attribute_patch(&group.attributes, &after);
@@ -243,41 +259,42 @@ fn describe(quota: Quota) -> String {
 
 async fn list(global: &GlobalArgs, args: QuotaListArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
-    let mut all = Vec::new();
+
+    let mut quotas = Vec::new();
     for master in &masters {
         let broker = name_at(&admin, master).await;
         for user in admin.users(master, "").await? {
             let quota = user.quota.unwrap_or_default();
-            all.push((
+            quotas.push((
                 QuotaScope::User.noun(),
                 user.username,
                 quota,
                 broker.clone(),
             ));
         }
+
         for (name, topic) in admin.topic_configs(master).await?.topic_config_table {
             let quota = Quota::of_attributes(&topic.attributes);
-            all.push((QuotaScope::Topic.noun(), name, quota, broker.clone()));
+            quotas.push((QuotaScope::Topic.noun(), name, quota, broker.clone()));
         }
-        for (name, group) in admin
-            .subscription_groups(master)
-            .await?
-            .subscription_group_table
-        {
+
+        let groups = admin.subscription_groups(master).await?;
+        for (name, group) in groups.subscription_group_table {
             let quota = Quota::of_attributes(&group.attributes);
-            all.push((QuotaScope::Group.noun(), name, quota, broker.clone()));
+            quotas.push((QuotaScope::Group.noun(), name, quota, broker.clone()));
         }
     }
-    all.retain(|(_, _, quota, _)| !quota.is_empty());
-    let rows: Vec<_> = all
+    quotas.retain(|(_, _, quota, _)| !quota.is_empty());
+
+    let json_rows: Vec<_> = quotas
         .iter()
         .map(|(scope, name, quota, broker)| {
             json!({"scope": scope, "name": name, "quota": quota, "broker": broker})
         })
         .collect();
-    args.output.show(&rows, || {
+    args.output.show(&json_rows, || {
         let mut table = TextTable::new(["SCOPE", "NAME", "LIMITS", "BROKER"]);
-        for (scope, name, quota, broker) in &all {
+        for (scope, name, quota, broker) in &quotas {
             let scope = (*scope).to_owned();
             let broker = broker.clone();
             table.row([scope, name.clone(), describe(*quota), broker]);

@@ -19,21 +19,21 @@ use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::global_args::GlobalArgs;
 use crate::output::{OutputFormat, TextTable, sanitize, time};
 
-/// The number of queues of a new topic on each broker, unless it is given.
+/// The default number of queues of a new topic on each broker.
 const DEFAULT_QUEUES: i32 = 8;
-/// Limit of the routes that `list` asks for at the same time.
+/// The maximum number of routes that `list` requests concurrently.
 const CONCURRENT_ROUTES: usize = 32;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum TopicCommand {
-    /// Create or change a topic on every master of a cluster. Options that are not given keep
-    /// their values
+    /// Create or change a topic on every master of a cluster. Settings that you omit keep their
+    /// current values
     Create(TopicCreateArgs),
     /// List all topics with their queues and brokers
     List(TopicListArgs),
     /// Show the settings of a topic, the messages in each queue, and the groups that consume it
     Describe(TopicRouteArgs),
-    /// Show the masters and slaves to which the name servers send the clients of a topic
+    /// Show the route of a topic: the masters and slaves that the name servers give to its clients
     Route(TopicRouteArgs),
     /// Delete a topic and its messages from brokers and name servers
     Delete(TopicDeleteArgs),
@@ -43,22 +43,22 @@ pub(crate) enum TopicCommand {
 pub(crate) struct TopicCreateArgs {
     /// Topic name
     topic: String,
-    /// Number of queues on each broker (for a new topic: 8)
+    /// Number of queues on each broker (default for a new topic: 8)
     #[arg(short = 'q', long)]
     queues: Option<u16>,
-    /// Number of queues that consumers read, if not the same as --queues
+    /// Number of queues that consumers read from, if it differs from --queues
     #[arg(long, value_name = "QUEUES")]
     read_queues: Option<u16>,
-    /// Number of queues that producers write to, if not the same as --queues
+    /// Number of queues that producers write to, if it differs from --queues
     #[arg(long, value_name = "QUEUES")]
     write_queues: Option<u16>,
-    /// Permission of clients: r, w or rw (for a new topic: rw)
+    /// What clients may do: read (r), write (w) or both (rw) (default for a new topic: rw)
     #[arg(short = 'p', long, value_parser = ["r", "w", "rw"])]
     perm: Option<String>,
     /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
-    /// Only on this broker: its pod, as in `status`, or host:port
+    /// Only this broker, given by its pod name as shown by `status`, or by host:port
     #[arg(short = 'b', long, value_name = "BROKER", conflicts_with = "cluster")]
     broker: Option<String>,
     /// Keep the order of messages when brokers are added or removed
@@ -112,73 +112,84 @@ pub(crate) async fn run(global: &GlobalArgs, command: TopicCommand) -> Result<()
         }
         TopicCommand::Describe(args) => describe(&admin, &args).await,
         TopicCommand::List(args) => {
-            let found = match &args.cluster {
-                Some(cluster) => {
-                    // Name servers answer with an empty list for a cluster that they do not know.
-                    admin.masters(Some(cluster)).await?;
-                    admin.topics_by_cluster(cluster).await?
-                }
-                None => admin.topic_list().await?,
-            };
-            let info = admin.cluster_info().await?;
-            let made_by_brokers = |topic: &str| {
-                info.cluster_addr_table.contains_key(topic)
-                    || info.broker_addr_table.contains_key(topic)
-                    || is_system_topic(topic)
-            };
-            let topics = found.topic_list.into_iter();
-            let topics = topics.filter(|t| args.all || !made_by_brokers(t));
-            list(&admin, topics.collect(), args.output).await
+            let topics = topic_names(&admin, &args).await?;
+            list(&admin, topics, args.output).await
         }
         TopicCommand::Route(args) => {
             let route = admin.require_route(&args.topic).await?;
-            args.output.show(&route, || {
-                let mut table = TextTable::new([
-                    "BROKER",
-                    "CLUSTER",
-                    "READ QUEUES",
-                    "WRITE QUEUES",
-                    "PERM",
-                    "MASTER",
-                    "SLAVES",
-                ]);
-                for queue in &route.queue_datas {
-                    let broker = route
-                        .broker_datas
-                        .iter()
-                        .find(|b| b.broker_name == queue.broker_name);
-                    let addrs = broker.map(|b| b.broker_addrs.clone()).unwrap_or_default();
-                    let slaves: Vec<String> = addrs
-                        .iter()
-                        .filter(|(id, _)| **id != MASTER_ID)
-                        .map(|(_, a)| a.clone())
-                        .collect();
-                    table.row([
-                        queue.broker_name.clone(),
-                        broker.map(|b| b.cluster.clone()).unwrap_or_default(),
-                        queue.read_queue_nums.to_string(),
-                        queue.write_queue_nums.to_string(),
-                        perm_text(queue.perm),
-                        addrs
-                            .get(&MASTER_ID)
-                            .cloned()
-                            .unwrap_or_else(|| "none".to_owned()),
-                        slaves.join(" "),
-                    ]);
-                }
-                table.print();
-            })
+            args.output.show(&route, || print_route(&route))
         }
         TopicCommand::Delete(args) => delete(&admin, &args).await,
     }
 }
 
+/// Returns the topics that `topic list` shows.
+async fn topic_names(admin: &AdminClient, args: &TopicListArgs) -> Result<Vec<String>> {
+    let response = match &args.cluster {
+        Some(cluster) => {
+            // Check that the cluster exists: name servers return an empty list for an unknown one.
+            admin.masters(Some(cluster)).await?;
+            admin.topics_by_cluster(cluster).await?
+        }
+        None => admin.topic_list().await?,
+    };
+
+    let info = admin.cluster_info().await?;
+    let is_internal = |topic: &str| {
+        info.cluster_addr_table.contains_key(topic)
+            || info.broker_addr_table.contains_key(topic)
+            || is_system_topic(topic)
+    };
+    Ok(response
+        .topic_list
+        .into_iter()
+        .filter(|topic| args.all || !is_internal(topic))
+        .collect())
+}
+
+fn print_route(route: &TopicRouteData) {
+    let mut table = TextTable::new([
+        "BROKER",
+        "CLUSTER",
+        "READ QUEUES",
+        "WRITE QUEUES",
+        "PERM",
+        "MASTER",
+        "SLAVES",
+    ]);
+
+    for queue in &route.queue_datas {
+        let broker = route
+            .broker_datas
+            .iter()
+            .find(|b| b.broker_name == queue.broker_name);
+        let addresses = broker.map(|b| b.broker_addrs.clone()).unwrap_or_default();
+        let master = addresses.get(&MASTER_ID).map_or("none", String::as_str);
+        let slaves: Vec<&str> = addresses
+            .iter()
+            .filter(|(id, _)| **id != MASTER_ID)
+            .map(|(_, address)| address.as_str())
+            .collect();
+
+        table.row([
+            queue.broker_name.clone(),
+            broker.map(|b| b.cluster.clone()).unwrap_or_default(),
+            queue.read_queue_nums.to_string(),
+            queue.write_queue_nums.to_string(),
+            perm_text(queue.perm),
+            master.to_owned(),
+            slaves.join(" "),
+        ]);
+    }
+    table.print();
+}
+
 #[derive(Serialize)]
 struct TopicSummary {
     name: String,
-    /// The queues that consumers read, on all brokers together.
+    /// The total number of read queues on all brokers.
     queues: i32,
-    /// What at least one broker permits.
+    /// The union of the topic's permissions on all brokers.
     perm: String,
     brokers: BTreeSet<String>,
 }
@@ -200,11 +211,12 @@ impl TopicSummary {
 }
 
 async fn list(admin: &AdminClient, topics: Vec<String>, output: OutputFormat) -> Result<()> {
-    let rows = stream::iter(topics).map(async |topic| {
+    let requests = stream::iter(topics).map(async |topic| {
         let route = admin.topic_route(&topic).await?;
         anyhow::Ok(TopicSummary::new(topic, &route.unwrap_or_default()))
     });
-    let rows: Vec<_> = rows.buffered(CONCURRENT_ROUTES).try_collect().await?;
+    let rows: Vec<_> = requests.buffered(CONCURRENT_ROUTES).try_collect().await?;
+
     output.show(&rows, || {
         let mut table = TextTable::new(["TOPIC", "QUEUES", "PERM", "BROKERS"]);
         for row in &rows {
@@ -222,7 +234,7 @@ struct TopicDescription {
     #[serde(flatten)]
     summary: TopicSummary,
     ordered: bool,
-    /// Each `key=value` that a broker has.
+    /// The topic's attributes on all brokers, as `key=value`.
     attributes: BTreeSet<String>,
     offsets: Vec<QueueOffsets>,
     lag_by_group: BTreeMap<String, i64>,
@@ -240,6 +252,7 @@ struct QueueOffsets {
 }
 
 impl TopicDescription {
+    /// Adds the settings, queue offsets and consumer lags that one broker has for the topic.
     async fn add_broker(&mut self, admin: &AdminClient, address: &str) -> admin::Result<()> {
         let topic = &self.summary.name;
         if let Some(config) = admin.topic_config(address, topic).await? {
@@ -248,6 +261,7 @@ impl TopicDescription {
             self.attributes
                 .extend(attributes.map(|(key, value)| format!("{key}={value}")));
         }
+
         for (queue, offsets) in admin.topic_stats(address, topic).await?.offset_table.iter() {
             self.offsets.push(QueueOffsets {
                 broker_name: queue.broker_name.clone(),
@@ -257,6 +271,7 @@ impl TopicDescription {
                 last_timestamp: offsets.last_update_timestamp,
             });
         }
+
         let groups = admin.topic_consume_by_who(address, topic).await?.group_list;
         for group in groups.into_iter().filter(|group| !is_system_group(group)) {
             let stats = admin.consume_stats(address, &group, Some(topic)).await?;
@@ -266,19 +281,21 @@ impl TopicDescription {
     }
 
     fn print(&self) {
-        let count = |queue: &QueueOffsets| queue.max_offset - queue.min_offset;
+        let message_count = |queue: &QueueOffsets| queue.max_offset - queue.min_offset;
+
         say!("Topic:       {}", self.summary.name);
         say!("Brokers:     {}", self.summary.brokers_text());
         say!("Permission:  {}", self.summary.perm);
         say!("Ordered:     {}", if self.ordered { "yes" } else { "no" });
         say!(
             "Messages:    {}",
-            self.offsets.iter().map(count).sum::<i64>()
+            self.offsets.iter().map(message_count).sum::<i64>()
         );
         for attribute in &self.attributes {
             say!("Attribute:   {}", sanitize(attribute));
         }
-        let mut table = TextTable::new([
+
+        let mut queue_table = TextTable::new([
             "BROKER",
             "QUEUE",
             "MIN OFFSET",
@@ -287,24 +304,25 @@ impl TopicDescription {
             "LAST MESSAGE",
         ]);
         for queue in &self.offsets {
-            table.row([
+            queue_table.row([
                 queue.broker_name.clone(),
                 queue.queue_id.to_string(),
                 queue.min_offset.to_string(),
                 queue.max_offset.to_string(),
-                count(queue).to_string(),
+                message_count(queue).to_string(),
                 time(queue.last_timestamp),
             ]);
         }
-        say!("\n{}", table.text());
+        say!("\n{}", queue_table.text());
+
         if self.lag_by_group.is_empty() {
             return say!("No group consumes this topic.");
         }
-        let mut table = TextTable::new(["GROUP", "LAG"]);
+        let mut lag_table = TextTable::new(["GROUP", "LAG"]);
         for (group, lag) in &self.lag_by_group {
-            table.row([group.clone(), lag.to_string()]);
+            lag_table.row([group.clone(), lag.to_string()]);
         }
-        table.print();
+        lag_table.print();
     }
 }
 
@@ -317,22 +335,24 @@ async fn describe(admin: &AdminClient, args: &TopicRouteArgs) -> Result<()> {
         offsets: Vec::new(),
         lag_by_group: BTreeMap::new(),
     };
+
     let mut failures = Vec::new();
     for (broker, address) in route_brokers(&route) {
         if let Err(error) = topic.add_broker(admin, &address).await {
             failures.push(format!("{broker}: {error}"));
         }
     }
+
     args.output.show(&topic, || topic.print())?;
     ensure!(
         failures.is_empty(),
-        "this is incomplete: {}",
+        "the description is incomplete: {}",
         failures.join("; ")
     );
     Ok(())
 }
 
-/// The settings of a new topic.
+/// Returns the default settings of a new topic.
 pub(crate) fn default_config(topic: &str) -> TopicConfig {
     TopicConfig::new(topic, DEFAULT_QUEUES, PERM_READ | PERM_WRITE)
 }
@@ -340,6 +360,7 @@ pub(crate) fn default_config(topic: &str) -> TopicConfig {
 async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
     let topic = &args.topic;
     check_name(topic)?;
+
     let masters = match &args.broker {
         Some(address) => vec![address.clone()],
         None => Vec::from_iter(admin.masters(args.cluster.as_deref()).await?.into_values()),
@@ -348,11 +369,15 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         !masters.is_empty(),
         "no master is registered on which the topic could be created"
     );
-    let bit = |letter| if letter == 'r' { PERM_READ } else { PERM_WRITE };
+
+    let perm_bit = |letter| if letter == 'r' { PERM_READ } else { PERM_WRITE };
     let patch = TopicConfigPatch {
         read_queues: args.read_queues.or(args.queues).map(i32::from),
         write_queues: args.write_queues.or(args.queues).map(i32::from),
-        perm: args.perm.as_ref().map(|perm| perm.chars().map(bit).sum()),
+        perm: args
+            .perm
+            .as_ref()
+            .map(|perm| perm.chars().map(perm_bit).sum()),
         order: args.order,
         ..TopicConfigPatch::default()
     };
@@ -360,20 +385,26 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         .plan_topic_patch(&masters, &default_config(topic), &patch)
         .await
         .with_context(|| format!("cannot read the settings of {topic}, so nothing was changed"))?;
-    let mut hidden = Vec::new();
+
+    // Ask for confirmation if the new settings would hide messages from consumers.
+    let mut hiding_reasons = Vec::new();
     for change in &changes {
         if let Some(reason) = change.hiding_reason() {
-            hidden.push(format!(
+            hiding_reasons.push(format!(
                 "on {} {reason}",
                 name_at(admin, &change.address).await
             ));
         }
     }
-    if !hidden.is_empty() {
-        let effect = format!("this hides messages of {topic}: {}", hidden.join("; "));
+    if !hiding_reasons.is_empty() {
+        let effect = format!(
+            "this hides messages of {topic}: {}",
+            hiding_reasons.join("; ")
+        );
         args.confirm
             .confirm(MessageLossToConfirm::Hidden, &effect)?;
     }
+
     let report = admin.apply_topic_changes(&changes).await;
     for (change, result) in changes.iter().zip(&report.broker_results) {
         if result.is_ok() {
@@ -392,16 +423,18 @@ async fn delete(admin: &AdminClient, args: &TopicDeleteArgs) -> Result<()> {
     let cluster = args.cluster.as_deref();
     let masters = Vec::from_iter(admin.masters(cluster).await?.into_values());
     admin.require_topic_masters(topic, cluster).await?;
-    // Brokers accept the deletion of a topic that they do not have.
-    let present = admin
+
+    // Check that the topic exists, because brokers accept the deletion of an unknown topic.
+    let configs = admin
         .topic_on_each(&masters, topic)
         .await
         .with_context(|| format!("cannot read the settings of {topic}, so nothing was deleted"))?;
-    if present.iter().all(Option::is_none) {
-        // An earlier call may have failed on a name server, which then still has the route.
+    if configs.iter().all(Option::is_none) {
+        // An earlier deletion may have failed on a name server, which then still has the route.
         let _ = admin.delete_topic_in_name_servers(topic, cluster).await;
         return Err(AdminError::TopicNotFound(topic.clone()).into());
     }
+
     let effect = format!("this deletes the topic {topic} with all its messages");
     args.confirm
         .confirm(MessageLossToConfirm::Deleted, &effect)?;

@@ -1,4 +1,5 @@
-//! The commands `user create`, `list`, `delete` and `import`, for the users of 5.3.
+//! The commands `user create`, `list`, `delete` and `import`, for the users of RocketMQ 5.3's
+//! access control.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, IsTerminal as _};
@@ -17,43 +18,44 @@ use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum UserCommand {
-    /// Create a user on every master of a cluster. The password comes from --password-file or from
-    /// standard input
+    /// Create a user on every master of a cluster. The password is read from --password-file, or
+    /// else from standard input
     Create(UserCreateArgs),
     /// List users and their permissions
     List(UserListArgs),
-    /// Delete a user with all permissions
+    /// Delete a user and the user's permissions
     Delete(UserDeleteArgs),
-    /// Copy users and permissions from a broker, for example of Apache RocketMQ 5.3
+    /// Copy users and their permissions from another broker, for example an Apache RocketMQ 5.3
+    /// broker
     Import(UserImportArgs),
 }
 
-/// Which brokers get the change. Slaves copy it from their masters.
+/// Selects the brokers that a command applies to. Slaves copy changes from their masters.
 #[derive(Args, Debug)]
 pub(crate) struct TargetBrokerArgs {
     /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
-    /// Only this broker: its pod, as in `status`, or host:port
+    /// Only this broker, given by its pod name as shown by `status`, or by host:port
     #[arg(short = 'b', long, value_name = "BROKER", conflicts_with = "cluster")]
     broker: Option<String>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct UserCreateArgs {
-    /// User name, which clients use as access key
+    /// User name, which clients use as their access key
     user: String,
-    /// File with the password, without other lines
+    /// Read the password from this file, which must contain nothing else
     #[arg(long, value_name = "FILE")]
     password_file: Option<std::path::PathBuf>,
-    /// The user may do everything
+    /// Create a super user, who has all permissions
     #[arg(long = "super")]
     is_super: bool,
-    /// Topics to which the user may send; a name may end with *
+    /// Topics that the user may send to, separated by commas. A name may end with the wildcard *
     #[arg(long = "publish", value_name = "TOPIC", value_delimiter = ',')]
     publish: Vec<String>,
-    /// Topics and consumer groups with which the user may consume, topic:group; names may end
-    /// with *
+    /// Topics that the user may consume, each with its consumer group, separated by commas. A name
+    /// may end with the wildcard *
     #[arg(long = "consume", value_name = "TOPIC:GROUP", value_delimiter = ',')]
     consume: Vec<String>,
     #[command(flatten)]
@@ -71,7 +73,7 @@ pub(crate) struct UserListArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct UserDeleteArgs {
-    /// User name, which clients use as access key
+    /// User name, which clients use as their access key
     user: String,
     #[command(flatten)]
     target: TargetBrokerArgs,
@@ -79,14 +81,14 @@ pub(crate) struct UserDeleteArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct UserImportArgs {
-    /// The broker that has the users, host:port
+    /// Address of the broker to copy the users from, as host:port
     #[arg(long, value_name = "ADDR")]
     from: String,
     #[command(flatten)]
     target: TargetBrokerArgs,
 }
 
-/// The masters that get a change, or that are asked.
+/// Returns a client, and the addresses of the masters that `target` selects.
 pub(super) async fn masters(
     global: &GlobalArgs,
     target: &TargetBrokerArgs,
@@ -95,47 +97,51 @@ pub(super) async fn masters(
         let address = address_of(global, broker).await?;
         return Ok((broker_admin(&address), vec![address]));
     }
+
     let admin = admin(&global.name_servers()?);
     let masters = admin.masters(target.cluster.as_deref()).await?;
     if masters.is_empty() {
-        bail!("no master is registered")
-    } else {
-        Ok((admin, masters.into_values().collect()))
+        bail!("no master is registered");
     }
+    Ok((admin, masters.into_values().collect()))
 }
 
 pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Create(args) => create(global, args).await,
         UserCommand::List(args) => list(global, args).await,
-        UserCommand::Delete(args) => {
-            let (admin, masters) = masters(global, &args.target).await?;
-            let mut is_known = false;
-            for master in masters {
-                // Brokers accept the deletion of a user whom they do not know.
-                if admin.user(&master, &args.user).await?.is_none() {
-                    continue;
-                }
-                is_known = true;
-                admin.delete_user(&master, &args.user).await?;
-                say!(
-                    "deleted the user {} on {}",
-                    args.user,
-                    name_at(&admin, &master).await
-                );
-            }
-            if is_known {
-                Ok(())
-            } else {
-                bail!("there is no user {}", args.user)
-            }
-        }
+        UserCommand::Delete(args) => delete(global, args).await,
         UserCommand::Import(args) => import(global, args).await,
     }
 }
 
-/// There is no option for the password itself, because others could read it in the list of
-/// processes.
+async fn delete(global: &GlobalArgs, args: UserDeleteArgs) -> Result<()> {
+    let (admin, masters) = masters(global, &args.target).await?;
+
+    let mut user_exists = false;
+    for master in masters {
+        // Check that the user exists, because brokers accept the deletion of an unknown user.
+        if admin.user(&master, &args.user).await?.is_none() {
+            continue;
+        }
+        user_exists = true;
+
+        admin.delete_user(&master, &args.user).await?;
+        say!(
+            "deleted the user {} on {}",
+            args.user,
+            name_at(&admin, &master).await
+        );
+    }
+
+    if !user_exists {
+        bail!("there is no user {}", args.user);
+    }
+    Ok(())
+}
+
+/// Reads the password from the file or from standard input. There is no option for the password
+/// itself, because others could read it in the process list.
 fn password(args: &UserCreateArgs) -> Result<String> {
     let text = match &args.password_file {
         Some(path) => std::fs::read_to_string(path)
@@ -150,13 +156,14 @@ fn password(args: &UserCreateArgs) -> Result<String> {
             line
         }
     };
+
     match text.trim_end_matches(['\r', '\n']) {
         "" => bail!("the password is empty"),
         text => Ok(text.to_owned()),
     }
 }
 
-/// The name of a topic or group in an option, without spaces around it. It may end with `*`.
+/// Trims and validates the topic or group name in the value of `option`. The name may end with `*`.
 fn resource<'a>(option: &str, text: &'a str) -> Result<&'a str> {
     let name = text.trim();
     if name == "*" || is_valid_name(name.strip_suffix('*').unwrap_or(name)) {
@@ -166,69 +173,89 @@ fn resource<'a>(option: &str, text: &'a str) -> Result<&'a str> {
     }
 }
 
+/// Returns the policy entries that `--publish` and `--consume` grant.
 fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
-    /// Consumers also ask where a queue begins and ends.
+    /// Consumers need `Get` to query the minimum and maximum offsets of a queue.
     const CONSUMER_ACTIONS: [&str; 2] = ["Sub", "Get"];
-    let entry = |resource, actions: &[&str]| PolicyEntryInfo {
+    let allow = |resource, actions: &[&str]| PolicyEntryInfo {
         actions: actions.iter().map(|action| (*action).to_owned()).collect(),
         decision: "Allow".to_owned(),
         resource,
         source_ips: Vec::new(),
     };
+
     let mut entries: Vec<PolicyEntryInfo> = Vec::new();
-    for topic in &args.publish {
-        let topic = resource("--publish", topic)?;
-        entries.push(entry(format!("Topic:{topic}"), &["Pub"]));
+    for value in &args.publish {
+        let topic = resource("--publish", value)?;
+        entries.push(allow(format!("Topic:{topic}"), &["Pub"]));
     }
-    for both in &args.consume {
-        let (topic, group) = both
+
+    for value in &args.consume {
+        let (topic_text, group_text) = value
             .split_once(':')
-            .with_context(|| format!("--consume {both}: expected topic:group"))?;
-        let topic = resource("--consume", topic)?;
-        let group = resource("--consume", group)?;
-        let topic = format!("Topic:{topic}");
-        // There is one entry for each resource.
-        match entries.iter_mut().find(|entry| entry.resource == topic) {
+            .with_context(|| format!("--consume {value}: expected topic:group"))?;
+        let topic = resource("--consume", topic_text)?;
+        let group = resource("--consume", group_text)?;
+
+        // Each resource has only one entry, so extend the topic's entry if there is one.
+        let topic_resource = format!("Topic:{topic}");
+        match entries
+            .iter_mut()
+            .find(|entry| entry.resource == topic_resource)
+        {
             Some(entry) if entry.actions == ["Pub"] => {
                 entry.actions.extend(CONSUMER_ACTIONS.map(str::to_owned));
             }
             Some(_) => {}
-            None => entries.push(entry(topic, &CONSUMER_ACTIONS)),
+            None => entries.push(allow(topic_resource, &CONSUMER_ACTIONS)),
         }
-        // Tools and the console read messages as this group.
-        for (group, actions) in [(group, &CONSUMER_ACTIONS[..]), (TOOLS_GROUP, &["Sub"])] {
-            let group = format!("Group:{group}");
-            if !entries.iter().any(|entry| entry.resource == group) {
-                entries.push(entry(group, actions));
+
+        // Also grant `TOOLS_GROUP`, the group as which the tools and the console read messages.
+        for (name, actions) in [(group, &CONSUMER_ACTIONS[..]), (TOOLS_GROUP, &["Sub"])] {
+            let group_resource = format!("Group:{name}");
+            if !entries.iter().any(|entry| entry.resource == group_resource) {
+                entries.push(allow(group_resource, actions));
             }
         }
     }
+
     Ok(entries)
 }
 
-/// A new entry replaces the user's entry for the same resource, so it takes over that one's actions
-/// and addresses.
+/// Merges the user's existing permissions into the `new_entries` entries.
+///
+/// The broker replaces an existing entry for the same resource, so a new entry must keep the
+/// actions and source addresses of the entry that it replaces.
 fn merge_permissions(
-    present: Option<AclInfo>,
-    new: &[PolicyEntryInfo],
+    existing_acl: Option<AclInfo>,
+    new_entries: &[PolicyEntryInfo],
 ) -> Result<Vec<PolicyEntryInfo>> {
-    let mut entries = new.to_vec();
-    let policies = present.into_iter().flat_map(|acl| acl.policies);
-    let custom = policies.filter(|policy| policy.policy_type.as_deref() != Some("Default"));
-    for mut old in custom.flat_map(|policy| policy.entries) {
-        let Some(entry) = entries.iter_mut().find(|e| e.resource == old.resource) else {
+    let mut entries = new_entries.to_vec();
+    let policies = existing_acl.into_iter().flat_map(|acl| acl.policies);
+    let custom_policies =
+        policies.filter(|policy| policy.policy_type.as_deref() != Some("Default"));
+
+    for mut old_entry in custom_policies.flat_map(|policy| policy.entries) {
+        let Some(entry) = entries
+            .iter_mut()
+            .find(|e| e.resource == old_entry.resource)
+        else {
             continue;
         };
-        if old.decision != entry.decision {
+        if old_entry.decision != entry.decision {
             bail!(
                 "the user exists and is denied {}: remove that with `mqadmin deleteAcl` first",
-                old.resource
+                old_entry.resource
             );
         }
-        entry.actions.retain(|action| !old.actions.contains(action));
-        old.actions.append(&mut entry.actions);
-        *entry = old;
+
+        entry
+            .actions
+            .retain(|action| !old_entry.actions.contains(action));
+        old_entry.actions.append(&mut entry.actions);
+        *entry = old_entry;
     }
+
     Ok(entries)
 }
 
@@ -236,6 +263,7 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     if args.user.trim().is_empty() || args.user.trim() != args.user {
         bail!("{:?} is not the name of a user", args.user);
     }
+
     let entries = permissions(&args)?;
     let info = UserInfo {
         username: args.user.clone(),
@@ -243,22 +271,24 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
         user_type: Some(if args.is_super { "Super" } else { "Normal" }.to_owned()),
         ..UserInfo::default()
     };
+
     let subject = format!("User:{}", args.user);
     let (admin, masters) = masters(global, &args.target).await?;
     for master in masters {
-        // Brokers accept a user who exists with the same password and type.
+        // This also succeeds if the user already exists with the same password and type.
         admin.create_user(&master, &info).await?;
         if !entries.is_empty() {
-            let present = admin.acl(&master, &subject).await?;
+            let existing_acl = admin.acl(&master, &subject).await?;
             let acl = AclInfo {
                 subject: Some(subject.clone()),
                 policies: vec![PolicyInfo {
-                    entries: merge_permissions(present, &entries)?,
+                    entries: merge_permissions(existing_acl, &entries)?,
                     policy_type: None,
                 }],
             };
             admin.grant(&master, &acl).await?;
         }
+
         say!(
             "created the user {} on {}",
             args.user,
@@ -269,8 +299,9 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     Ok(())
 }
 
+/// Prints a warning if the broker does not authenticate clients against its users.
 pub(super) async fn warn_if_users_are_unused(admin: &AdminClient, broker: &str) {
-    // Whoever may change users may still not read the configuration.
+    // Ignore errors: a user who may change users may lack the permission to read the configuration.
     if let Ok(config) = admin.broker_config(broker).await
         && let Some(why) = auth_disabled_reason(&config.values)
     {
@@ -279,13 +310,13 @@ pub(super) async fn warn_if_users_are_unused(admin: &AdminClient, broker: &str) 
     }
 }
 
-/// Why a broker does not ask its users for their passwords.
+/// Returns why a broker does not authenticate its users, or `None` if it does.
 fn auth_disabled_reason(config: &BTreeMap<String, String>) -> Option<&'static str> {
     let is_on = |key: &str| config.get(key).is_some_and(|value| value == "true");
     if is_on("authenticationEnabled") {
         None
     } else if is_on("aclEnable") {
-        Some("it has the accounts of plain_acl.yml (aclEnable=true)")
+        Some("it uses the accounts in plain_acl.yml (aclEnable=true)")
     } else {
         Some("authenticationEnabled is not true")
     }
@@ -293,32 +324,43 @@ fn auth_disabled_reason(config: &BTreeMap<String, String>) -> Option<&'static st
 
 async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
-    let mut all = Vec::new();
+
+    let mut users = Vec::new();
     for master in &masters {
         let acls = admin.acls(master, "", "").await?;
         let broker = name_at(&admin, master).await;
         for user in admin.users(master, "").await? {
             let subject = format!("User:{}", user.username);
-            let of_user = acls
+            let user_acls = acls
                 .iter()
                 .filter(|acl| acl.subject.as_ref() == Some(&subject));
-            let policies: Vec<PolicyInfo> = of_user.flat_map(|acl| acl.policies.clone()).collect();
-            all.push((broker.clone(), user, policies));
+            let policies: Vec<PolicyInfo> =
+                user_acls.flat_map(|acl| acl.policies.clone()).collect();
+            users.push((broker.clone(), user, policies));
         }
     }
-    let rows: Vec<_> = all
+
+    let json_rows: Vec<_> = users
         .iter()
         .map(|(broker, user, policies)| {
             json!({"broker": broker, "user": user.username, "type": user.user_type, "status": user.user_status, "policies": policies})
         })
         .collect();
-    args.output.show(&rows, || {
+
+    args.output.show(&json_rows, || {
         let mut table = TextTable::new(["USER", "TYPE", "STATUS", "PERMISSIONS", "BROKER"]);
-        for (broker, user, policies) in &all {
+        for (broker, user, policies) in &users {
             let entries: Vec<String> = policies
                 .iter()
                 .flat_map(|policy| &policy.entries)
-                .map(|e| format!("{} {} {}", e.decision, e.actions.join(","), e.resource))
+                .map(|entry| {
+                    format!(
+                        "{} {} {}",
+                        entry.decision,
+                        entry.actions.join(","),
+                        entry.resource
+                    )
+                })
                 .collect();
             table.row([
                 user.username.clone(),
@@ -335,11 +377,11 @@ async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
 async fn import(global: &GlobalArgs, args: UserImportArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
     for master in masters {
-        let (copied, all) = admin.copy_missing_users(&args.from, &master).await?;
-        if all == 0 {
+        let (copied, total) = admin.copy_missing_users(&args.from, &master).await?;
+        if total == 0 {
             bail!("{} has no users", args.from);
         }
-        let kept = all - copied;
+        let kept = total - copied;
         say!(
             "copied {} with permissions to {}, and kept {} that existed there",
             plural(copied, "user"),

@@ -1,9 +1,10 @@
-//! `backup create --every`: makes backups until it is stopped. Over HTTP it has metrics, and takes
-//! requests for backups with a name. It also runs the restore drills, and tells an empty member of
-//! the group whether this one has data.
+//! The backup agent, `backup create --every`, which makes backups until it is stopped.
 //!
-//! It runs beside a broker, so it never fails because of the object store, and a request never
-//! waits for a backup.
+//! Over HTTP, the agent serves metrics, accepts requests for named backups, and reports to an empty
+//! member of its broker group whether its own broker has data. It also runs the restore drills.
+//!
+//! The agent runs beside a broker, so it never exits because of the object store, and an HTTP
+//! request never waits for a backup.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,7 +19,9 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
-use backup::{BackupError, BackupSourceStore, NamedBackup, ReloadingBackupRepository};
+use backup::{
+    BackupError, BackupRepository, BackupSourceStore, NamedBackup, ReloadingBackupRepository,
+};
 use operator_core::plan::BackupAgentReport;
 use parking_lot::Mutex;
 use remoting::listen;
@@ -33,48 +36,49 @@ use super::drill::RestoreDrillScheduler;
 use super::{BackupCreateArgs, before, now_ms, pod, report};
 use crate::output::time;
 
-/// With `--keep`, old backups are deleted in this interval.
+/// How often old backups are deleted if `--keep` is given.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// A backup with a name begins this long after the request, so that it has all messages and offsets
-/// from before. A broker syncs its log at least every 10 s (`flushCommitLogThoroughInterval`) and
-/// saves offsets every 5 s.
+/// The delay between the request for a named backup and its start, so that the backup contains all
+/// earlier messages and offsets. A broker flushes its log at least every 10 s
+/// (`flushCommitLogThoroughInterval`) and saves offsets every 5 s.
 const SYNC_DELAY: Duration = Duration::from_secs(11);
-/// Pause after the first failure. It grows with each further one, up to the interval of the
-/// backups.
+/// The delay after the first failed backup. It doubles with each further failure, up to the backup
+/// interval.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// How long the last backup waits for the end of the broker, which gets the signal to stop at the
-/// same time.
+/// How long the final backup waits for the broker to exit. The broker gets its stop signal at the
+/// same time as the agent.
 const BROKER_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
-/// Limit for the last backup. A restart of the broker waits for it.
+/// The timeout of the final backup, which delays a restart of the broker.
 const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval in which the last backup looks whether the broker has ended.
+/// How often the agent checks whether the broker has exited, before the final backup.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A backup may be this late before somebody is told.
+/// The time that is added to two backup intervals before a backup is reported as overdue.
 const OVERDUE_GRACE: Duration = Duration::from_secs(600);
-/// The store has this file while a broker uses it.
+/// The file that exists in the store while a broker is using it.
 const ABORT_FILE: &str = "abort";
-/// The variable with the secret that the operator shares with the pods of a cluster with users.
+/// The environment variable with the secret that the operator shares with the pods of a cluster
+/// that has users.
 const SECRET: &str = "ROCKETMQ_SECRET_KEY";
-/// Limit of names that are remembered. The object store has them all.
+/// The maximum number of named backups that the agent remembers. The object store has all of them.
 const MAX_NAMES: usize = 256;
-/// Limit of open connections. The operator and a metrics collector need one each.
+/// The maximum number of open connections. The operator and a metrics collector need one each.
 const MAX_CONNECTIONS: usize = 64;
 
-/// What a request asks for: `PUT /backups/NAME?id=…&keepSeconds=…`
+/// The query parameters of a request for a named backup: `PUT /backups/NAME?id=…&keepSeconds=…`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct CreateBackupQueryParams {
-    /// Who asks. The same request again gets the same backup.
+    /// Identifies the requester. Repeating a request with the same id returns the same backup.
     id: String,
-    /// How long the backup is kept. Default: for ever.
+    /// How long the backup is kept. By default, it is kept forever.
     keep_seconds: Option<u32>,
 }
 
-/// The response to such a request.
+/// The response to a request for a named backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct CreateNamedBackupResponse {
-    /// The backup, when it is made.
+    /// The backup, once it has been made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<NamedBackup>,
     /// Why the last attempt failed.
@@ -89,7 +93,7 @@ fn json(value: &impl Serialize) -> Response {
     }
 }
 
-/// What is known since the start of this process.
+/// The status of the agent, since the start of this process.
 #[derive(Debug, Default)]
 struct BackupAgentStatus {
     interval: Duration,
@@ -99,12 +103,13 @@ struct BackupAgentStatus {
     last_success_ms: Option<i64>,
     failures: u64,
     uploaded_bytes: u64,
-    /// Why the last backup failed, or why old ones remain.
+    /// Why the last backup has failed, or why old backups could not be deleted.
     error: Option<String>,
     has_last_attempt_failed: bool,
-    /// It failed because the directory has backups of another log. Only the user can resolve that.
+    /// Whether the last attempt failed because the repository has backups of another log. Only the
+    /// user can resolve that.
     has_backups_of_other_log: bool,
-    /// Where the backups are.
+    /// The URL of the repository that holds the backups.
     repository_url: String,
     /// [`backup::BackupCreateOutcome::lagging_store_end_phy_offset`] of the last attempt.
     lagging_store_end_phy_offset: Option<u64>,
@@ -112,49 +117,59 @@ struct BackupAgentStatus {
     named_backups: BTreeMap<String, NamedBackupRequestState>,
 }
 
-/// A backup with a name that somebody asks for.
+/// A request for a named backup, and its outcome.
 #[derive(Debug)]
 struct NamedBackupRequestState {
     request: CreateBackupQueryParams,
     requested_at: Instant,
     result: Option<NamedBackup>,
-    /// Another backup has the name, so this one gets none.
+    /// Whether another backup already has the name, so that this request cannot be fulfilled.
     is_name_taken: bool,
 }
 
 impl BackupAgentStatus {
-    /// Why there was no backup for too long. The alert rule RocketMQBackupsFail has the same limit.
+    /// If backups are overdue, returns the reason. The alert rule `RocketMQBackupsFail` uses the
+    /// same time limit.
     fn overdue(&self, now_ms: i64) -> Option<String> {
-        let limit =
+        let limit_ms =
             i64::try_from((2 * self.interval + OVERDUE_GRACE).as_millis()).unwrap_or(i64::MAX);
-        let is_late = now_ms - self.last_success_ms.unwrap_or(self.started_ms) > limit;
-        let unknown = || match self.lagging_store_end_phy_offset {
-            Some(_) => format!(
+        let is_late = now_ms - self.last_success_ms.unwrap_or(self.started_ms) > limit_ms;
+        if !is_late && !self.has_backups_of_other_log {
+            return None;
+        }
+
+        Some(match (&self.error, self.lagging_store_end_phy_offset) {
+            (Some(error), _) => error.clone(),
+            (None, Some(_)) => format!(
                 "{} contains the backup of a longer log than this broker has",
                 self.repository_url
             ),
-            None => "the first backup is not complete yet".to_owned(),
-        };
-        (is_late || self.has_backups_of_other_log)
-            .then(|| self.error.clone().unwrap_or_else(unknown))
+            (None, None) => "the first backup is not complete yet".to_owned(),
+        })
     }
 
-    /// Why the last attempt has failed, or else why there was no backup for too long.
+    /// Returns the error of the last attempt if it has failed, or else the reason why backups are
+    /// overdue.
     fn failure(&self, now_ms: i64) -> Option<String> {
-        let error = self.error.clone().filter(|_| self.has_last_attempt_failed);
-        error.or_else(|| self.overdue(now_ms))
+        match &self.error {
+            Some(error) if self.has_last_attempt_failed => Some(error.clone()),
+            _ => self.overdue(now_ms),
+        }
     }
 
-    /// Records an attempt without an error. A store that has less than its backup counts as saved
-    /// only while it catches up.
-    fn record_success(&mut self, began_ms: i64, copied: Option<u64>) {
-        if copied.is_none() || copied != self.lagging_store_end_phy_offset {
-            self.last_success_ms = Some(began_ms);
+    /// Records an attempt that ended without an error.
+    ///
+    /// `lagging_end_offset` is the end of the store's log if the store lags behind its backup. Such a store is
+    /// considered backed up only while it is catching up.
+    fn record_success(&mut self, started_at_ms: i64, lagging_end_offset: Option<u64>) {
+        if lagging_end_offset.is_none() || lagging_end_offset != self.lagging_store_end_phy_offset {
+            self.last_success_ms = Some(started_at_ms);
         }
-        self.lagging_store_end_phy_offset = copied;
+        self.lagging_store_end_phy_offset = lagging_end_offset;
     }
 }
 
+/// The state that the backup loop shares with the HTTP handlers.
 #[derive(Debug, Default)]
 struct SharedBackupAgentState {
     status: Mutex<BackupAgentStatus>,
@@ -166,115 +181,130 @@ struct SharedBackupAgentState {
 }
 
 impl SharedBackupAgentState {
-    /// Whether the sender of a request may ask for a backup.
+    /// Returns whether a request for a backup is correctly signed, or needs no signature.
     fn is_authorized(&self, uri: &Uri, headers: &HeaderMap) -> bool {
         let Some(secret) = &self.request_signing_key else {
             return true;
         };
-        let signature = headers.get(AUTHORIZATION);
-        uri.path_and_query()
-            .zip(signature)
-            .is_some_and(|(path, signature)| {
-                secret.is_signature(path.as_str(), signature.as_bytes())
-            })
+        let (Some(path), Some(signature)) = (uri.path_and_query(), headers.get(AUTHORIZATION))
+        else {
+            return false;
+        };
+        secret.is_signature(path.as_str(), signature.as_bytes())
     }
 
+    /// Registers a request for a named backup, or returns the progress of an earlier request with the
+    /// same name and id. Returns `None` if too many requests are pending.
     fn request_backup(
         &self,
         name: &str,
-        wish: CreateBackupQueryParams,
+        params: CreateBackupQueryParams,
     ) -> Option<CreateNamedBackupResponse> {
-        let mut known = self.status.lock();
-        let error = known.error.clone();
-        if let Some(asked) = known.named_backups.get(name)
-            && asked.request.id == wish.id
+        let mut status = self.status.lock();
+        if let Some(entry) = status.named_backups.get(name)
+            && entry.request.id == params.id
         {
-            let backup = asked.result.clone();
-            let taken = || {
+            let backup = entry.result.clone();
+            let name_taken_error = || {
                 format!(
                     "another backup has the name {name}: choose another one, or free it with `rocketctl backup prune --name {name}`"
                 )
             };
-            let error = asked.is_name_taken.then(taken).or(error);
+            let error = entry
+                .is_name_taken
+                .then(name_taken_error)
+                .or_else(|| status.error.clone());
             return Some(CreateNamedBackupResponse { backup, error });
         }
-        if known.named_backups.len() >= MAX_NAMES {
-            known
+
+        // Make room by forgetting the completed requests.
+        if status.named_backups.len() >= MAX_NAMES {
+            status
                 .named_backups
-                .retain(|_, asked| asked.result.is_none());
+                .retain(|_, entry| entry.result.is_none());
         }
-        if known.named_backups.len() >= MAX_NAMES {
+        if status.named_backups.len() >= MAX_NAMES {
             return None;
         }
-        let asked = NamedBackupRequestState {
-            request: wish,
+
+        let entry = NamedBackupRequestState {
+            request: params,
             requested_at: Instant::now(),
             result: None,
             is_name_taken: false,
         };
-        known.named_backups.insert(name.to_owned(), asked);
+        status.named_backups.insert(name.to_owned(), entry);
         self.backup_requested.notify_one();
         Some(CreateNamedBackupResponse::default())
     }
 
-    /// The names that wait for a backup, each with the time until it may begin.
+    /// Returns the requests that still wait for their backup, each with its name and the time until
+    /// the backup may start.
     fn pending_requests(&self) -> Vec<(String, CreateBackupQueryParams, Duration)> {
-        let known = self.status.lock();
-        known
+        let status = self.status.lock();
+        status
             .named_backups
             .iter()
-            .filter(|(_, asked)| asked.result.is_none())
-            .map(|(name, asked)| {
-                let rest = SYNC_DELAY.saturating_sub(asked.requested_at.elapsed());
-                (name.clone(), asked.request.clone(), rest)
+            .filter(|(_, entry)| entry.result.is_none())
+            .map(|(name, entry)| {
+                let remaining_delay = SYNC_DELAY.saturating_sub(entry.requested_at.elapsed());
+                (name.clone(), entry.request.clone(), remaining_delay)
             })
             .collect()
     }
 
-    /// The pause until the next backup, which may be needed earlier for a name.
+    /// Returns the delay until the next backup: `planned`, or less if a named backup is due
+    /// earlier.
     fn next_delay(&self, planned: Duration) -> Duration {
-        let known = self.status.lock();
-        let open = known
+        let status = self.status.lock();
+        status
             .named_backups
             .values()
-            .filter(|asked| asked.result.is_none());
-        let due = open.map(|asked| asked.requested_at + SYNC_DELAY);
-        // Those that the last attempt included have failed with it.
-        due.filter(|due| known.last_attempt_at.is_none_or(|began| *due > began))
-            .map(|due| due.saturating_duration_since(Instant::now()))
+            .filter(|entry| entry.result.is_none())
+            .map(|entry| entry.requested_at + SYNC_DELAY)
+            // A request that was already due at the last attempt has failed with that attempt, so
+            // it waits for the planned retry.
+            .filter(|due_at| {
+                status
+                    .last_attempt_at
+                    .is_none_or(|attempt_at| *due_at > attempt_at)
+            })
+            .map(|due_at| due_at.saturating_duration_since(Instant::now()))
             .fold(planned, Duration::min)
     }
 
     fn metrics(&self) -> String {
-        let known = self.status.lock();
+        let status = self.status.lock();
         let mut page = MetricsPage::new(MetricLabels::new());
+
         page.gauge(
             "rocketmq_backup_last_success_timestamp_seconds",
             "when the store was last saved completely, in seconds since 1970; until then, when the sidecar started",
-            known.last_success_ms.unwrap_or(known.started_ms) / 1_000,
+            status.last_success_ms.unwrap_or(status.started_ms) / 1_000,
         );
         page.gauge(
             "rocketmq_backup_interval_seconds",
             "requested time between two backups",
-            known.interval.as_secs_f64(),
+            status.interval.as_secs_f64(),
         );
         page.flag(
             "rocketmq_backup_last_attempt_failed",
             "1 if the last attempt to make a backup has failed",
-            known.has_last_attempt_failed,
+            status.has_last_attempt_failed,
         );
         page.counter(
             "rocketmq_backup_failures",
             "attempts that failed since the start of the sidecar",
-            known.failures,
+            status.failures,
         );
         page.counter(
             "rocketmq_backup_uploaded_bytes",
             "bytes saved since the start of the sidecar",
-            known.uploaded_bytes,
+            status.uploaded_bytes,
         );
+
         if let Some(drills) = &self.drills {
-            drills.add_metrics(&mut page, known.started_ms);
+            drills.add_metrics(&mut page, status.started_ms);
         }
         page.text()
     }
@@ -293,7 +323,7 @@ impl SharedBackupAgentState {
         }
     }
 
-    /// The response to `GET /stores/NAMESPACE/POD`: whether this broker has data.
+    /// Responds to `GET /stores/NAMESPACE/POD` with whether this agent's broker has data.
     fn has_data(&self, namespace: &str, name: &str) -> Response {
         let directory = format!("/{namespace}/{name}");
         if !self.status.lock().repository_url.ends_with(&directory) {
@@ -306,7 +336,7 @@ impl SharedBackupAgentState {
     }
 }
 
-/// The metrics of a sidecar that has just started.
+/// Returns the metrics page of a sidecar that has just started.
 pub(super) fn metrics() -> String {
     let state = SharedBackupAgentState {
         drills: Some(RestoreDrillScheduler::default()),
@@ -318,12 +348,16 @@ pub(super) fn metrics() -> String {
 /// Makes backups until the process gets a signal to stop.
 pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> {
     let mut repository = ReloadingBackupRepository::new(&args.to);
-    // The end of a sidecar would make its broker's pod unready.
+    // Fail early on an unusable repository, except in a sidecar, whose exit would make the broker's
+    // pod unready.
     if !args.sidecar {
         repository.current()?;
     }
+
     // The first process of a container ignores signals that it does not handle.
-    let mut stop = signal(SignalKind::terminate()).context("no signals")?;
+    let mut stop =
+        signal(SignalKind::terminate()).context("cannot install the handler for SIGTERM")?;
+
     let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
     let shared = Arc::new(SharedBackupAgentState {
         request_signing_key: secret.map(|text| SigningKey::new(&text)),
@@ -335,13 +369,16 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
         ..SharedBackupAgentState::default()
     });
     {
-        let mut known = shared.status.lock();
-        (known.interval, known.started_ms) = (every, now_ms());
-        known.repository_url.clone_from(&args.to);
+        let mut status = shared.status.lock();
+        status.interval = every;
+        status.started_ms = now_ms();
+        status.repository_url.clone_from(&args.to);
     }
+
     if let Some(address) = args.listen {
         serve(address, shared.clone())?;
     }
+
     let mut agent = BackupAgent {
         source: BackupSourceStore::new(args.store.clone(), args.commit_log.clone()),
         repository,
@@ -349,24 +386,7 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
         last_pruned_at: None,
         shared: shared.clone(),
     };
-    let backups = async {
-        let mut pause = INITIAL_BACKOFF;
-        loop {
-            let began = Instant::now();
-            // A new broker creates it soon.
-            let is_well = args.store.exists() && agent.run_once().await;
-            let rest = if is_well {
-                every.saturating_sub(began.elapsed())
-            } else {
-                pause.min(every)
-            };
-            pause = if is_well { INITIAL_BACKOFF } else { rest * 2 };
-            tokio::select! {
-                () = tokio::time::sleep(shared.next_delay(rest)) => {}
-                () = shared.backup_requested.notified() => {}
-            }
-        }
-    };
+    let backups = agent.run_periodically(args, every);
     let drills = async {
         if let Some(drills) = &shared.drills {
             drills.run(&args.to, every).await;
@@ -376,20 +396,9 @@ pub(super) async fn run(args: &BackupCreateArgs, every: Duration) -> Result<()> 
         _ = futures::future::join(backups, drills) => {}
         _ = stop.recv() => {}
     }
+
     if args.sidecar && !shared.status.lock().has_last_attempt_failed {
-        let in_use = args.store.join(ABORT_FILE);
-        let end = async {
-            while in_use.exists() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        let _ = tokio::time::timeout(BROKER_EXIT_TIMEOUT, end).await;
-        if tokio::time::timeout(FINAL_BACKUP_TIMEOUT, agent.run_once())
-            .await
-            .is_err()
-        {
-            eprintln!("{}  the last backup took too long", time(now_ms()));
-        }
+        agent.run_final_backup(args).await;
     }
     Ok(())
 }
@@ -403,130 +412,176 @@ struct BackupAgent {
 }
 
 impl BackupAgent {
-    /// Returns whether it worked.
+    /// Makes a backup at the interval `every`, or earlier for a named backup. Never returns.
+    async fn run_periodically(&mut self, args: &BackupCreateArgs, every: Duration) {
+        let mut backoff = INITIAL_BACKOFF;
+        loop {
+            let started_at = Instant::now();
+            // A new broker may not have created its store yet.
+            let has_succeeded = args.store.exists() && self.run_once().await;
+
+            let delay = if has_succeeded {
+                every.saturating_sub(started_at.elapsed())
+            } else {
+                backoff.min(every)
+            };
+            backoff = if has_succeeded {
+                INITIAL_BACKOFF
+            } else {
+                delay * 2
+            };
+
+            tokio::select! {
+                () = tokio::time::sleep(self.shared.next_delay(delay)) => {}
+                () = self.shared.backup_requested.notified() => {}
+            }
+        }
+    }
+
+    /// Waits for the broker to exit, and then makes one more backup. Both steps have a timeout.
+    async fn run_final_backup(&mut self, args: &BackupCreateArgs) {
+        let abort_file = args.store.join(ABORT_FILE);
+        let broker_exit = async {
+            while abort_file.exists() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(BROKER_EXIT_TIMEOUT, broker_exit).await;
+
+        let outcome = tokio::time::timeout(FINAL_BACKUP_TIMEOUT, self.run_once()).await;
+        if outcome.is_err() {
+            eprintln!("{}  the final backup timed out", time(now_ms()));
+        }
+    }
+
+    /// Makes a backup, deletes old ones, and records the outcome. Returns whether both succeeded.
     async fn run_once(&mut self) -> bool {
-        let made = self.back_up().await;
-        let failed = made.is_err();
-        let conflict = matches!(made, Err(BackupError::OtherLog { .. }));
-        let error = match made {
+        let backup_result = self.back_up().await;
+        let has_failed = backup_result.is_err();
+        let is_other_log = matches!(backup_result, Err(BackupError::OtherLog { .. }));
+
+        let failure = match backup_result {
             Ok(()) => self.prune().await.err().map(|e| ("old backups remain", e)),
             Err(error) => Some(("no backup, will try again", error)),
         };
-        let error = error.map(|(what, error)| {
-            let error = format!("{what}: {:#}", anyhow::Error::from(error));
-            eprintln!("{}  {error}", time(now_ms()));
-            error
-        });
-        let mut known = self.shared.status.lock();
-        known.failures += u64::from(error.is_some());
-        known.error = error;
-        known.has_last_attempt_failed = failed;
-        known.has_backups_of_other_log = conflict;
-        known.error.is_none()
+        let message =
+            failure.map(|(effect, error)| format!("{effect}: {:#}", anyhow::Error::from(error)));
+        if let Some(message) = &message {
+            eprintln!("{}  {message}", time(now_ms()));
+        }
+
+        let mut status = self.shared.status.lock();
+        status.failures += u64::from(message.is_some());
+        status.error = message;
+        status.has_last_attempt_failed = has_failed;
+        status.has_backups_of_other_log = is_other_log;
+        status.error.is_none()
     }
 
+    /// Deletes the backups that are older than the retention period, at most once per
+    /// [`PRUNE_INTERVAL`].
     async fn prune(&mut self) -> Result<(), BackupError> {
         let is_due = self
             .last_pruned_at
             .is_none_or(|at| at.elapsed() >= PRUNE_INTERVAL);
-        // A drill reads a backup that may not be the newest one any more.
-        let is_read = self
+        // Do not prune during a drill: the backup that it reads may no longer be the newest.
+        let is_drill_running = self
             .shared
             .drills
             .as_ref()
             .is_some_and(RestoreDrillScheduler::is_running);
-        if let Some(keep) = self.retention.filter(|_| is_due && !is_read) {
+
+        if is_due
+            && !is_drill_running
+            && let Some(retention) = self.retention
+        {
             self.source
-                .prune(&self.repository.current()?, before(keep), now_ms())
+                .prune(&self.repository.current()?, before(retention), now_ms())
                 .await?;
             self.last_pruned_at = Some(Instant::now());
         }
         Ok(())
     }
 
-    /// Makes a backup and gives it the names that were asked for before.
+    /// Makes a backup, and gives it the names of the requests that were due when it started.
     async fn back_up(&mut self) -> Result<(), BackupError> {
         self.shared.status.lock().last_attempt_at = Some(Instant::now());
-        let to = &self.repository.current()?;
-        let began = now_ms();
-        let asked = self.shared.pending_requests();
-        let created = self.source.back_up(to, began).await?;
-        let failed_before = {
-            let mut known = self.shared.status.lock();
-            known.uploaded_bytes += created.uploaded_bytes;
-            known.record_success(began, created.lagging_store_end_phy_offset);
-            known.error.is_some()
+        let repository = &self.repository.current()?;
+        let started_at_ms = now_ms();
+        let requests = self.shared.pending_requests();
+
+        let outcome = self.source.back_up(repository, started_at_ms).await?;
+        let had_error = {
+            let mut status = self.shared.status.lock();
+            status.uploaded_bytes += outcome.uploaded_bytes;
+            status.record_success(started_at_ms, outcome.lagging_store_end_phy_offset);
+            status.error.is_some()
         };
-        report(&created, failed_before);
-        if created.lagging_store_end_phy_offset.is_some() {
+        report(&outcome, had_error);
+
+        // A store that lags behind its backup has produced no new backup to name.
+        if outcome.lagging_store_end_phy_offset.is_some() {
             return Ok(());
         }
-        for (name, wish, _) in asked.into_iter().filter(|(.., rest)| rest.is_zero()) {
-            let named = match to.named(&name).await? {
-                // An earlier process made it.
-                Some(named) if named.requester_id == wish.id => Some(named),
-                // Whoever can send a request must not be able to take the name from a backup, which
-                // would then be deleted.
-                Some(other) if other.keep_until.is_none_or(|until| until > now_ms()) => None,
-                _ => {
-                    let until = wish.keep_seconds.map(|s| now_ms() + i64::from(s) * 1_000);
-                    Some(self.source.name(to, &name, &wish.id, until).await?)
-                }
-            };
-            let mut known = self.shared.status.lock();
-            if let Some(asked) = known.named_backups.get_mut(&name)
-                && asked.request == wish
-            {
-                asked.is_name_taken = named.is_none();
-                asked.result = named;
+
+        for (name, params, remaining_delay) in requests {
+            if remaining_delay.is_zero() {
+                self.name_backup(repository, &name, &params).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Gives `name` to the backup that was just made, unless the name is in use, and records the
+    /// outcome for the requester.
+    async fn name_backup(
+        &self,
+        repository: &BackupRepository,
+        name: &str,
+        params: &CreateBackupQueryParams,
+    ) -> Result<(), BackupError> {
+        let named_backup = match repository.named(name).await? {
+            // An earlier process has already fulfilled this request.
+            Some(existing) if existing.requester_id == params.id => Some(existing),
+            // A request must not take the name from another backup, which would then be deleted.
+            Some(existing) if existing.keep_until.is_none_or(|until| until > now_ms()) => None,
+            _ => {
+                let keep_until = params.keep_seconds.map(|s| now_ms() + i64::from(s) * 1_000);
+                Some(
+                    self.source
+                        .name(repository, name, &params.id, keep_until)
+                        .await?,
+                )
+            }
+        };
+
+        // Another request for the same name may have replaced this one in the meantime.
+        let mut status = self.shared.status.lock();
+        if let Some(entry) = status.named_backups.get_mut(name)
+            && entry.request == *params
+        {
+            entry.is_name_taken = named_backup.is_none();
+            entry.result = named_backup;
         }
         Ok(())
     }
 }
 
+/// Starts the agent's HTTP server in a background task.
 fn serve(address: SocketAddr, shared: Arc<SharedBackupAgentState>) -> Result<()> {
-    let (listener, _) =
+    let (socket, _) =
         listen::bind(address).with_context(|| format!("cannot listen on {address}"))?;
-    let listener = listener.register()?;
-    let metrics = async |State(shared): State<Arc<SharedBackupAgentState>>| {
-        let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-        ([(CONTENT_TYPE, kind)], shared.metrics())
-    };
-    let ask = async |State(shared): State<Arc<SharedBackupAgentState>>,
-                     uri: Uri,
-                     headers: HeaderMap,
-                     Path(name): Path<String>,
-                     Query(wish)| {
-        if !shared.is_authorized(&uri, &headers) {
-            return StatusCode::UNAUTHORIZED.into_response();
-        }
-        match shared.request_backup(&name, wish) {
-            Some(progress) => json(&progress),
-            None => StatusCode::TOO_MANY_REQUESTS.into_response(),
-        }
-    };
-    let state = async |State(shared): State<Arc<SharedBackupAgentState>>| json(&shared.report());
-    let store = async |State(shared): State<Arc<SharedBackupAgentState>>,
-                       Path((namespace, pod)): Path<(String, String)>| {
-        shared.has_data(&namespace, &pod)
-    };
-    let health = async |State(shared): State<Arc<SharedBackupAgentState>>| match shared
-        .status
-        .lock()
-        .failure(now_ms())
-    {
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, why),
-        None => (StatusCode::OK, "ok".to_owned()),
-    };
+    let listener = socket.register()?;
+
     let app = Router::new()
-        .route("/health", get(health))
-        .route("/metrics", get(metrics))
-        .route("/backups", get(state))
-        .route("/backups/{name}", put(ask))
-        .route("/stores/{namespace}/{pod}", get(store))
+        .route("/health", get(get_health))
+        .route("/metrics", get(get_metrics))
+        .route("/backups", get(get_report))
+        .route("/backups/{name}", put(put_named_backup))
+        .route("/stores/{namespace}/{pod}", get(get_store))
         .with_state(shared);
-    // No request has a body that is read.
+
+    // No handler reads a request body.
     let respond = move |request, _| app.clone().call(request);
     tokio::spawn(remoting::http::serve_requests(
         listener,
@@ -534,6 +589,47 @@ fn serve(address: SocketAddr, shared: Arc<SharedBackupAgentState>) -> Result<()>
         respond,
     ));
     Ok(())
+}
+
+async fn get_health(State(shared): State<Arc<SharedBackupAgentState>>) -> (StatusCode, String) {
+    let failure = shared.status.lock().failure(now_ms());
+    match failure {
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
+        None => (StatusCode::OK, "ok".to_owned()),
+    }
+}
+
+async fn get_metrics(State(shared): State<Arc<SharedBackupAgentState>>) -> Response {
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(CONTENT_TYPE, content_type)], shared.metrics()).into_response()
+}
+
+async fn get_report(State(shared): State<Arc<SharedBackupAgentState>>) -> Response {
+    json(&shared.report())
+}
+
+async fn put_named_backup(
+    State(shared): State<Arc<SharedBackupAgentState>>,
+    uri: Uri,
+    headers: HeaderMap,
+    Path(name): Path<String>,
+    Query(params): Query<CreateBackupQueryParams>,
+) -> Response {
+    if !shared.is_authorized(&uri, &headers) {
+        return StatusCode::UNAUTHORIZED.into_response();
+    }
+
+    match shared.request_backup(&name, params) {
+        Some(progress) => json(&progress),
+        None => StatusCode::TOO_MANY_REQUESTS.into_response(),
+    }
+}
+
+async fn get_store(
+    State(shared): State<Arc<SharedBackupAgentState>>,
+    Path((namespace, pod)): Path<(String, String)>,
+) -> Response {
+    shared.has_data(&namespace, &pod)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Restore drills: the newest backup is restored into a scratch directory, a broker starts with it,
 //! and every queue is read.
 //!
-//! This broker has a name server of its own, listens on loopback only, and accepts only a user that
-//! is made for the drill. So no client and no other broker ever meets it.
+//! The drill's broker has its own name server, listens only on loopback, and accepts only a user
+//! that is created for the drill. No client and no other broker can therefore reach it.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
@@ -32,47 +32,53 @@ use super::{now_ms, size};
 use crate::output::{format_duration, time};
 use crate::state::SUPERVISED;
 
-/// A drill that has failed or was interrupted is repeated after this time at the latest.
+/// The longest delay before a failed or interrupted drill is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(3_600);
-/// After so many interruptions in a row, the drill counts as failed. One is normal for a restart.
+/// The number of consecutive interruptions after which a drill is reported as failed. A single
+/// interruption is normal during a restart.
 const MAX_INTERRUPTIONS: u32 = 2;
-/// Limit for the start of the broker, which reads the whole log; the same as that of its pod.
+/// The timeout for the start of the broker, which reads the whole log. A broker's pod has the same
+/// timeout.
 const START_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Limit for one request. The broker shares its CPU with one that serves clients.
+/// The timeout of one request. It is long because the drill's broker shares its CPU with a broker
+/// that serves clients.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A drill leaves this part of the file system free. Below it, a kubelet evicts pods by default.
+/// The percentage of the file system that a drill leaves free. Below it, a kubelet evicts pods by
+/// default.
 const FREE_PERCENT: u64 = 15;
 /// Name of the [`RestoreDrillHistory`] in the object store.
 const NOTE: &str = "drill";
-/// Name of the broker, and of its only user.
+/// The name of the drill's broker, and of its only user.
 const NAME: &str = "restore-drill";
 
 #[derive(Args, Debug)]
 pub(crate) struct RestoreDrillArgs {
-    /// s3://bucket/directory, or a directory
+    /// Location of the backups: s3://bucket/directory, or a local directory
     #[arg(long, value_name = "URL")]
     from: String,
-    /// A directory with room for the restored store, which is deleted after the drill
+    /// A directory with enough space for the restored store. The store is deleted after the drill
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
 
 pub(super) async fn run(args: &RestoreDrillArgs) -> Result<()> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let summary = drill(&BackupRepository::open(&args.from)?, &args.dir).await?;
-    say!("{summary}, in {}", format_duration(began.elapsed()));
+    say!("{summary}, in {}", format_duration(started_at.elapsed()));
     Ok(())
 }
 
-/// The history of the drills of one directory. It lies beside the backups, so that a restart
-/// neither repeats a drill nor forgets its result. Times are milliseconds since 1970.
+/// The history of the drills of one repository. Times are milliseconds since 1970.
+///
+/// It is stored beside the backups, so that a restart neither repeats a drill nor forgets its
+/// result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct RestoreDrillHistory {
     /// When the last drill began.
     began: Option<i64>,
-    /// Drills that have begun since the last one ended.
+    /// The number of drills that have started since a drill last finished.
     unfinished: u32,
     last: Option<RestoreDrillResult>,
     /// When the last successful drill ended; until then, when the first one began.
@@ -80,20 +86,27 @@ struct RestoreDrillHistory {
 }
 
 impl RestoreDrillHistory {
-    /// The time until the next drill.
+    /// Returns the time until the next drill is due.
     fn due_in(&self, every: Duration, now_ms: i64) -> Duration {
-        let last = self.last.as_ref().filter(|_| self.unfinished == 0);
-        let (since, pause) = match (last, self.began) {
+        // The last result is outdated if a later drill was interrupted.
+        let last = if self.unfinished == 0 {
+            self.last.as_ref()
+        } else {
+            None
+        };
+        let (since_ms, delay) = match (last, self.began) {
             (Some(last), _) if last.error.is_none() => (last.time, every),
             (Some(last), _) => (last.time, every.min(RETRY_AFTER)),
             (None, Some(began)) => (began, every.min(RETRY_AFTER)),
             (None, None) => return Duration::ZERO,
         };
-        let passed = u64::try_from(now_ms - since).unwrap_or(0);
-        pause.saturating_sub(Duration::from_millis(passed))
+
+        let elapsed_ms = u64::try_from(now_ms - since_ms).unwrap_or(0);
+        delay.saturating_sub(Duration::from_millis(elapsed_ms))
     }
 
-    /// Called by a new process: no drill of the record runs any more.
+    /// Records a failure if too many drills in a row were interrupted. Call it only in a new
+    /// process, where none of the unfinished drills can still be running.
     fn count_interruptions(&mut self) {
         if self.unfinished >= MAX_INTERRUPTIONS {
             self.last = Some(RestoreDrillResult {
@@ -126,7 +139,7 @@ impl RestoreDrillHistory {
     }
 }
 
-/// The drills of a process that makes backups.
+/// Runs the periodic restore drills of the backup agent.
 #[derive(Debug, Default)]
 pub(super) struct RestoreDrillScheduler {
     interval: Duration,
@@ -152,14 +165,15 @@ impl RestoreDrillScheduler {
         self.running.load(Ordering::Relaxed)
     }
 
-    /// `since_ms` is the start of this process.
+    /// Adds the drill metrics to `page`. `since_ms` is the start time of this process.
     pub(super) fn add_metrics(&self, page: &mut MetricsPage, since_ms: i64) {
-        let record = self.history.lock().clone();
-        let last = record.last.unwrap_or_default();
+        let history = self.history.lock().clone();
+        let last = history.last.unwrap_or_default();
+
         page.gauge(
             "rocketmq_backup_drill_last_success_timestamp_seconds",
             "when a restore drill last succeeded, in seconds since 1970; until then, when the first one began",
-            record.succeeded.unwrap_or(since_ms) / 1_000,
+            history.succeeded.unwrap_or(since_ms) / 1_000,
         );
         page.flag(
             "rocketmq_backup_drill_failed",
@@ -178,9 +192,9 @@ impl RestoreDrillScheduler {
         );
     }
 
-    /// Runs drills for ever. While there is no backup, or the object store does not answer, it
-    /// looks again after `pause`.
-    pub(super) async fn run(&self, url: &str, pause: Duration) {
+    /// Runs drills forever. While there is no backup, or the object store does not respond, it
+    /// retries after `retry_delay`.
+    pub(super) async fn run(&self, url: &str, retry_delay: Duration) {
         let mut repository = ReloadingBackupRepository::new(url);
         let mut is_loaded = false;
         loop {
@@ -192,32 +206,37 @@ impl RestoreDrillScheduler {
                 }
                 self.drill_if_due(&from).await
             };
-            let rest = step.await.unwrap_or_else(|error| {
+
+            let next_due_in = step.await.unwrap_or_else(|error| {
                 eprintln!("{}  restore drill: {error}", time(now_ms()));
                 None
             });
-            tokio::time::sleep(rest.unwrap_or(pause)).await;
+            tokio::time::sleep(next_due_in.unwrap_or(retry_delay)).await;
         }
     }
 
+    /// Loads the history from the object store. A corrupted history is replaced by an empty one.
     async fn load(&self, from: &BackupRepository) -> Result<(), BackupError> {
-        let mut record: RestoreDrillHistory = match from.note(NOTE).await {
+        let mut history: RestoreDrillHistory = match from.note(NOTE).await {
             Err(BackupError::Damaged { .. }) => RestoreDrillHistory::default(),
-            read => read?.unwrap_or_default(),
+            result => result?.unwrap_or_default(),
         };
-        record.count_interruptions();
-        *self.history.lock() = record;
+        history.count_interruptions();
+        *self.history.lock() = history;
         Ok(())
     }
 
-    /// Returns the time until the next drill; `None` if nothing has ever been saved.
+    /// Runs a drill if one is due. Returns the time until the next drill, or `None` if there is no
+    /// backup to restore yet.
     async fn drill_if_due(&self, from: &BackupRepository) -> Result<Option<Duration>, BackupError> {
-        let mut record = self.history.lock().clone();
-        let rest = record.due_in(self.interval, now_ms());
-        if !rest.is_zero() {
-            return Ok(Some(rest));
+        let mut history = self.history.lock().clone();
+        let due_in = history.due_in(self.interval, now_ms());
+        if !due_in.is_zero() {
+            return Ok(Some(due_in));
         }
-        if record.began.is_none() {
+
+        // The first drill waits until there is a backup with something in its log.
+        if history.began.is_none() {
             match backup::log_manifest(from, &RestorePoint::Newest).await {
                 Ok(newest) if newest.log.is_empty() => return Ok(None),
                 Err(error) if error.is_absence() => return Ok(None),
@@ -225,8 +244,11 @@ impl RestoreDrillScheduler {
                 _ => {}
             }
         }
-        record.begin(now_ms());
-        from.put_note(NOTE, &record).await?;
+
+        // Save the start first, so that the next process notices if the drill is interrupted.
+        history.begin(now_ms());
+        from.put_note(NOTE, &history).await?;
+
         self.running.store(true, Ordering::Relaxed);
         let outcome = drill(from, &self.scratch_directory).await;
         self.running.store(false, Ordering::Relaxed);
@@ -237,41 +259,46 @@ impl RestoreDrillScheduler {
                 time(now_ms())
             ),
         }
-        record.end(outcome.err().map(|error| format!("{error:#}")), now_ms());
-        self.history.lock().clone_from(&record);
-        from.put_note(NOTE, &record).await?;
-        Ok(Some(record.due_in(self.interval, now_ms())))
+
+        history.end(outcome.err().map(|error| format!("{error:#}")), now_ms());
+        self.history.lock().clone_from(&history);
+        from.put_note(NOTE, &history).await?;
+        Ok(Some(history.due_in(self.interval, now_ms())))
     }
 }
 
-/// A directory that is deleted with this value.
+/// A directory that is deleted when this value is dropped.
 struct ScratchDirectory(PathBuf);
 
 impl ScratchDirectory {
-    /// Also deletes what a killed process has left.
+    /// Creates an empty scratch directory, after deleting any that a killed process has left.
     fn create(parent: &Path) -> Result<Self> {
         let path = parent.join(NAME);
         drop(Self(path.clone()));
-        let created = store::ensure_private_dir(&path);
-        created.with_context(|| format!("cannot create {}", path.display()))?;
+        store::ensure_private_dir(&path)
+            .with_context(|| format!("cannot create {}", path.display()))?;
         Ok(Self(path))
     }
 
+    /// Fails unless the disk has enough space to restore `backup`.
     fn ensure_room(&self, backup: &BackupManifest) -> Result<()> {
         let disk = rustix::fs::statvfs(&self.0).context("cannot read the size of the disk")?;
-        // As for the broker, blocks that the file system keeps for root do not count.
-        let usable = disk.f_blocks - (disk.f_bfree - disk.f_bavail);
-        let reserved = usable * disk.f_frsize / 100 * FREE_PERCENT;
-        let room = (disk.f_bavail * disk.f_frsize).saturating_sub(reserved);
-        // A quarter for queues and index; the last file and the next one have their full size.
-        let log = backup.end_phy_offset - backup.start();
-        let needed = log + log / 4 + 2 * backup.segment_size;
+        // Like the broker, ignore the blocks that the file system reserves for root.
+        let usable_blocks = disk.f_blocks - (disk.f_bfree - disk.f_bavail);
+        let reserved_bytes = usable_blocks * disk.f_frsize / 100 * FREE_PERCENT;
+        let available_bytes = (disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes);
+
+        // Add a quarter for the consume queues and the index, and two whole segments, because the
+        // last file and the next one are allocated at full size.
+        let log_bytes = backup.end_phy_offset - backup.start();
+        let needed_bytes = log_bytes + log_bytes / 4 + 2 * backup.segment_size;
+
         ensure!(
-            needed <= room,
+            needed_bytes <= available_bytes,
             "the store needs {}, and {} has room for {}: give the drill a larger volume",
-            size(needed),
+            size(needed_bytes),
             self.0.display(),
-            size(room)
+            size(available_bytes)
         );
         Ok(())
     }
@@ -287,14 +314,16 @@ impl Drop for ScratchDirectory {
     }
 }
 
-/// One drill. Returns a sentence with what it has found.
+/// Runs one drill, and returns a summary of its result.
 async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
     let scratch = ScratchDirectory::create(directory)?;
     let newest = backup::log_manifest(from, &RestorePoint::Newest).await?;
     scratch.ensure_room(&newest)?;
-    let member = newest.dledger.then(|| names::member_id(0));
+
+    let member_id = newest.dledger.then(|| names::member_id(0));
     let store = scratch.0.join("store");
-    let restored = backup::restore(from, &store, RestorePoint::Newest, member.as_deref()).await?;
+    let restored =
+        backup::restore(from, &store, RestorePoint::Newest, member_id.as_deref()).await?;
 
     let name_server = namesrv::NameServer::start(namesrv::NamesrvConfig {
         bind_address: Ipv4Addr::LOCALHOST.to_string(),
@@ -305,27 +334,42 @@ async fn drill(from: &BackupRepository, directory: &Path) -> Result<String> {
         ..namesrv::NamesrvConfig::default()
     })
     .await?;
-    let checked = async {
-        let name_servers = name_server.address().to_string();
-        let mut broker =
-            RestoreDrillBrokerProcess::start(&store, member.as_deref(), &name_servers)?;
-        let checked = broker.check(restored.end_phy_offset).await;
-        broker
-            .process
-            .kill()
-            .await
-            .context("cannot stop the broker")?;
-        checked
-    };
-    let checked = checked.await;
+
+    // Shut the name server down even if the check fails.
+    let name_servers = name_server.address().to_string();
+    let check_result = check_store(
+        &store,
+        member_id.as_deref(),
+        &name_servers,
+        restored.end_phy_offset,
+    )
+    .await;
     name_server.shutdown().await;
-    let messages = checked?;
+    let message_count = check_result?;
+
     Ok(format!(
         "restored {} of {}; a broker serves {}",
         size(restored.restored_bytes),
         time(restored.metadata_time_ms),
-        protocol::wording::plural(messages, "message")
+        protocol::wording::plural(message_count, "message")
     ))
+}
+
+/// Starts a broker on the restored store, checks it, and stops it. Returns the number of messages.
+async fn check_store(
+    store: &Path,
+    member_id: Option<&str>,
+    name_servers: &str,
+    saved_end: u64,
+) -> Result<i64> {
+    let mut broker = RestoreDrillBrokerProcess::start(store, member_id, name_servers)?;
+    let check_result = broker.check(saved_end).await;
+    broker
+        .process
+        .kill()
+        .await
+        .context("cannot stop the broker")?;
+    check_result
 }
 
 /// The process that serves the restored store, and a client for it.
@@ -336,9 +380,13 @@ struct RestoreDrillBrokerProcess {
 }
 
 impl RestoreDrillBrokerProcess {
-    /// `member` is its id as the only member of a dledger group.
-    fn start(store: &Path, member: Option<&str>, name_servers: &str) -> Result<Self> {
-        let user = security::user(NAME, crate::state::secrets::random()?);
+    /// Returns the configuration of the drill's broker, whose only user is `user`.
+    fn config(
+        store: &Path,
+        member: Option<&str>,
+        name_servers: &str,
+        user: &security::SecretData,
+    ) -> Result<Vec<(&'static str, String)>> {
         let mut keys = vec![
             ("brokerName", NAME.to_owned()),
             ("namesrvAddr", name_servers.to_owned()),
@@ -352,35 +400,44 @@ impl RestoreDrillBrokerProcess {
             ("authorizationEnabled", "true".to_owned()),
             ("initAuthenticationUser", json!(user).to_string()),
         ];
+
         if let Some(id) = member {
-            let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+            let free_address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
             let account = json!({"accessKey": NAME, "secretKey": user[security::PASSWORD]});
             keys.extend([
                 (security::BROKERS_USER, account.to_string()),
                 ("enableDLegerCommitLog", "true".to_owned()),
                 ("dLegerGroup", NAME.to_owned()),
                 ("dLegerSelfId", id.to_owned()),
-                ("dLegerPeers", format!("{id}-{free}")),
+                ("dLegerPeers", format!("{id}-{free_address}")),
             ]);
         }
+        Ok(keys)
+    }
+
+    /// Starts the broker. For a dledger store, `member` is its id as the only member of its group.
+    fn start(store: &Path, member: Option<&str>, name_servers: &str) -> Result<Self> {
+        let user = security::user(NAME, crate::state::secrets::random()?);
+        let environment = Self::config(store, member, name_servers, &user)?
+            .into_iter()
+            .map(|(key, value)| (environment_name(key), value));
+
         let log = store.with_extension("log");
-        let output =
+        let log_file =
             File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
-        let process =
-            Command::new(std::env::current_exe().context("cannot find this program's own file")?)
-                .arg("mqbroker")
-                .env_clear()
-                .envs(
-                    keys.into_iter()
-                        .map(|(key, value)| (environment_name(key), value)),
-                )
-                .env(SUPERVISED, std::process::id().to_string())
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(output)
-                .kill_on_drop(true)
-                .spawn()
-                .context("cannot start a broker")?;
+        let program = std::env::current_exe().context("cannot find this program's own file")?;
+        let process = Command::new(program)
+            .arg("mqbroker")
+            .env_clear()
+            .envs(environment)
+            .env(SUPERVISED, std::process::id().to_string())
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log_file)
+            .kill_on_drop(true)
+            .spawn()
+            .context("cannot start a broker")?;
+
         let client = RemotingClient::new(ClientConfig {
             credentials: Some(Arc::new(Credentials {
                 access_key: NAME.to_owned(),
@@ -397,7 +454,8 @@ impl RestoreDrillBrokerProcess {
         })
     }
 
-    /// Its address and the end of its log, if it is registered and ready.
+    /// Returns the broker's address and the end offset of its log. Fails unless the broker is
+    /// registered and ready.
     async fn ready(&self) -> Result<(String, i64)> {
         let mut masters = self.admin.masters(None).await?;
         let address = masters.remove(NAME).context("it has not registered")?;
@@ -409,20 +467,22 @@ impl RestoreDrillBrokerProcess {
         Ok((address, end.context("it reports no commitLogMaxOffset")?))
     }
 
+    /// Polls [`Self::ready`] until it succeeds, the broker exits, or [`START_TIMEOUT`] has passed.
     async fn wait_ready(&mut self) -> Result<(String, i64)> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             if let Some(status) = self.process.try_wait()? {
                 let log = fs::read_to_string(&self.log)
                     .unwrap_or_else(|error| format!("its log cannot be read: {error}"));
-                let message = log.lines().last().unwrap_or_default();
-                bail!("a broker does not start with the restored store ({status}): {message}");
+                let last_line = log.lines().last().unwrap_or_default();
+                bail!("a broker does not start with the restored store ({status}): {last_line}");
             }
+
             match self.ready().await {
-                Err(_) if began.elapsed() < START_TIMEOUT => {
+                Err(_) if started_at.elapsed() < START_TIMEOUT => {
                     tokio::time::sleep(POLL_INTERVAL).await
                 }
-                ready => return ready.context("the broker with the restored store is not ready"),
+                result => return result.context("the broker with the restored store is not ready"),
             }
         }
     }
@@ -430,33 +490,37 @@ impl RestoreDrillBrokerProcess {
     /// Checks that the broker has kept the whole log, and reads the first and the last message of
     /// each queue. Returns the number of messages.
     async fn check(&mut self, saved_end: u64) -> Result<i64> {
-        let (broker, end) = self.wait_ready().await?;
+        let (broker, recovered_end) = self.wait_ready().await?;
         ensure!(
-            u64::try_from(end).unwrap_or(0) >= saved_end,
-            "the restored log has {saved_end} bytes, but a broker accepts only the first {end}"
+            u64::try_from(recovered_end).unwrap_or(0) >= saved_end,
+            "the restored log has {saved_end} bytes, but a broker accepts only the first {recovered_end}"
         );
+
         let admin = &self.admin;
-        let topics = admin.user_topics(&broker, None).await?;
-        let topics = topics.unwrap_or_default().topic_config_table;
-        let mut messages = 0;
+        let response = admin.user_topics(&broker, None).await?;
+        let topics = response.unwrap_or_default().topic_config_table;
+
+        let mut message_count = 0;
         for (topic, config) in &topics {
             for queue in 0..config.read_queue_nums {
                 let min = admin.min_offset(&broker, topic, queue).await?;
                 let max = admin.max_offset(&broker, topic, queue).await?;
-                messages += max - min;
+                message_count += max - min;
                 if min == max || !config.readable() {
                     continue;
                 }
+
                 for offset in [min, max - 1] {
-                    let (found, _) = admin.pull(&broker, topic, queue, offset, 1).await?;
+                    let (pulled_messages, _) = admin.pull(&broker, topic, queue, offset, 1).await?;
                     ensure!(
-                        !found.is_empty(),
+                        !pulled_messages.is_empty(),
                         "message {offset} of queue {queue} of {topic} cannot be read"
                     );
                 }
             }
         }
-        Ok(messages)
+
+        Ok(message_count)
     }
 }
 
@@ -464,7 +528,7 @@ impl RestoreDrillBrokerProcess {
 mod tests {
     use super::*;
 
-    /// Later versions read the history from the object store.
+    /// Later versions must be able to read the history that this version stores.
     #[test]
     fn the_stored_history_keeps_its_names() {
         let stored = r#"{"began":1,"unfinished":2,"last":{"time":3,"durationMs":4,"error":"x"},"succeeded":5}"#;

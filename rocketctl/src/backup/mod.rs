@@ -1,4 +1,4 @@
-//! The commands of `backup`.
+//! The `backup` commands.
 
 mod agent;
 mod drill;
@@ -21,20 +21,24 @@ use crate::confirm::{ConfirmArgs, MessageLossToConfirm};
 use crate::output::{OutputFormat, TextTable, format_duration, or_dash, time};
 use crate::time_args::{at, before, duration, now_ms};
 
-/// `list` shows the sizes of this many backups, because each costs a request.
+/// The number of newest backups whose size `list` shows. It is limited because each size costs a
+/// request.
 const MAX_LISTED_SIZES: usize = 50;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum BackupCommand {
-    /// Save a broker's store while the broker runs. Uploads only what no earlier backup has
+    /// Back up a broker's store, even while the broker runs. Uploads only data that no earlier
+    /// backup contains
     Create(BackupCreateArgs),
-    /// List all backups with their times and names, and the newest with their sizes
+    /// List all backups with their times and names. Sizes are shown for the newest backups only
     List(BackupListArgs),
-    /// Read all objects that a restore needs, and compare their checksums
+    /// Check that a backup can be restored, by reading all its objects and comparing their
+    /// checksums
     Verify(BackupVerifyArgs),
     /// Restore a broker's store into an empty directory
     Restore(BackupRestoreArgs),
-    /// Restore the newest backup for a test: start a broker with it, and read from all queues
+    /// Test the newest backup: restore it, start a temporary broker on it, and read from every
+    /// queue
     Drill(drill::RestoreDrillArgs),
     /// Delete old backups
     Prune(BackupPruneArgs),
@@ -44,7 +48,7 @@ pub(crate) enum BackupCommand {
 }
 
 impl BackupCommand {
-    /// Whether it makes backups until it is stopped.
+    /// Returns whether this command runs the agent, which makes backups until it is stopped.
     pub(crate) fn is_agent(&self) -> bool {
         matches!(self, Self::Create(args) if args.every.is_some())
     }
@@ -52,34 +56,37 @@ impl BackupCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupCreateArgs {
-    /// The broker's store (storePathRootDir)
+    /// The broker's store directory (storePathRootDir)
     #[arg(long, value_name = "DIR")]
     store: PathBuf,
-    /// The commit log, if storePathCommitLog or storePathDLedgerCommitLog is set
+    /// The commit log directory; needed if the broker sets storePathCommitLog or
+    /// storePathDLedgerCommitLog
     #[arg(long, value_name = "DIR")]
     commit_log: Option<PathBuf>,
-    /// Where to save: s3://bucket/directory, or a directory. Each broker group needs its own
+    /// Where to store the backups: s3://bucket/directory, or a local directory. Each broker group
+    /// needs its own location
     #[arg(long, value_name = "URL")]
     to: String,
-    /// Continue, with a backup in this interval, for example 30s
+    /// Keep running, and make a backup at this interval, for example 30s
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     every: Option<Duration>,
     /// Delete backups that are older than this, for example 7d (default: keep all)
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     keep: Option<Duration>,
-    /// Give the backup a name, for `restore --name`. No `prune` deletes it
+    /// Give the backup a name, for use with `restore --name`. A named backup is protected from
+    /// pruning
     #[arg(long, value_name = "NAME", conflicts_with = "every")]
     name: Option<String>,
-    /// Serve metrics on this address, and let others ask for backups with a name
+    /// Serve metrics and accept requests for named backups on this address
     #[arg(long, value_name = "ADDRESS:PORT", requires = "every", hide = true)]
     listen: Option<SocketAddr>,
-    /// When this process is told to stop, wait for the end of the broker and make a last backup
+    /// On SIGTERM, wait for the broker to exit and then make a final backup
     #[arg(long = "last", requires = "every", hide = true)]
     sidecar: bool,
-    /// Do what `backup drill` does in this interval, for example 1d
+    /// Also run a restore drill, like `backup drill`, at this interval, for example 1d
     #[arg(long, value_name = "DURATION", value_parser = duration, requires_all = ["every", "drill_dir"])]
     drill_every: Option<Duration>,
-    /// A directory with room for the restored store of a drill
+    /// A directory with enough space for the store that a drill restores
     #[arg(long, value_name = "DIR", requires = "drill_every")]
     drill_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -88,7 +95,7 @@ pub(crate) struct BackupCreateArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupListArgs {
-    /// s3://bucket/directory, or a directory
+    /// Location of the backups: s3://bucket/directory, or a local directory
     #[arg(long, value_name = "URL")]
     from: String,
     /// Output format
@@ -98,58 +105,61 @@ pub(crate) struct BackupListArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupVerifyArgs {
-    /// s3://bucket/directory, or a directory
+    /// Location of the backups: s3://bucket/directory, or a local directory
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Check what a restore to this time needs (default: the newest backup)
+    /// Check the objects that a restore to this time needs (default: the newest backup)
     #[arg(long, value_name = "TIME", value_parser = at)]
     at: Option<Timestamp>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupRestoreArgs {
-    /// s3://bucket/directory, or a directory
+    /// Location of the backups: s3://bucket/directory, or a local directory
     #[arg(long, value_name = "URL")]
     from: String,
     /// An empty directory, which becomes the store of a new broker (storePathRootDir)
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// Restore the state of this time: 2026-01-31T12:00:00Z, or '2026-01-31 12:00:00' in local time
-    /// (default: the newest backup)
+    /// Restore the state at this time, such as 2026-01-31T12:00:00Z, or '2026-01-31 12:00:00' in
+    /// local time (default: the newest backup)
     #[arg(long, value_name = "TIME", value_parser = at)]
     at: Option<Timestamp>,
     /// Restore the backup with this name
     #[arg(long, value_name = "NAME", conflicts_with = "at")]
     name: Option<String>,
-    /// For the backup of a dledger group: the dLegerSelfId of the new member, for example n0
+    /// The dLegerSelfId of the new member, for example n0; needed for the backup of a dledger group
     #[arg(long, value_name = "ID", value_parser = member)]
     member: Option<String>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupPruneArgs {
-    /// s3://bucket/directory, or a directory
+    /// Location of the backups: s3://bucket/directory, or a local directory
     #[arg(long, value_name = "URL")]
     from: String,
-    /// A restore remains possible to any time in this period before now, for example 7d
+    /// Keep the backups needed to restore to any time within this period, for example 7d, and
+    /// delete older ones
     #[arg(long, value_name = "DURATION", value_parser = duration, required_unless_present = "name")]
     keep: Option<Duration>,
-    /// Take this name from its backup, so that the backup is deleted like all others
+    /// Remove this name from its backup, so that the backup can be pruned like any other
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
 
-/// The id becomes the name of a directory.
+/// Validates the value of `--member`, which becomes part of a directory name.
 fn member(text: &str) -> Result<String> {
     match names::member_ordinal(text) {
         Some(ordinal) if ordinal >= 0 => Ok(text.to_owned()),
-        _ => bail!("`{text}` is no dLegerSelfId: expected n0, n1 or another number"),
+        _ => bail!(
+            "`{text}` is not a valid dLegerSelfId: expected n followed by a number, such as n0"
+        ),
     }
 }
 
-/// What the options `--at` and `--name` ask for.
+/// Returns the restore point that the options `--at` and `--name` select.
 fn point(at: Option<Timestamp>, name: Option<&String>) -> RestorePoint {
     match name {
         Some(name) => RestorePoint::Name(name.clone()),
@@ -157,7 +167,7 @@ fn point(at: Option<Timestamp>, name: Option<&String>) -> RestorePoint {
     }
 }
 
-/// What a sidecar for backups says on `/metrics`.
+/// Returns the `/metrics` page of a backup sidecar that has just started.
 pub fn backup_metrics() -> String {
     agent::metrics()
 }
@@ -166,108 +176,125 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
     crate::servers::exit_with_supervisor()?;
     match command {
         BackupCommand::Create(args) => create(args).await,
-        BackupCommand::List(args) => {
-            let from = BackupRepository::open(&args.from)?;
-            let mut names = from.names_by_time().await?;
-            let sizes = backup::sizes(&from, MAX_LISTED_SIZES).await?;
-            let times = backup::list(&from).await?.into_iter();
-            let rows: Vec<BackupListEntry> = times
-                .map(|time| BackupListEntry {
-                    time,
-                    bytes: sizes.get(&time).copied(),
-                    names: names.remove(&time).unwrap_or_default(),
-                })
-                .collect();
-            args.output.show(&rows, || {
-                if rows.is_empty() {
-                    return eprintln!("{} contains no backup", args.from);
-                }
-                let mut table = TextTable::new(["TIME", "AGE", "SIZE", "NAMES"]);
-                rows.iter().for_each(|row| table.row(row.cells()));
-                table.print();
-            })
-        }
-        BackupCommand::Verify(args) => {
-            let at = args.at.map(Timestamp::as_millisecond);
-            let verified = backup::verify(&BackupRepository::open(&args.from)?, at).await?;
-            if !verified.faults.is_empty() {
-                bail!(
-                    "this backup cannot be restored:\n{}",
-                    verified.faults.join("\n")
-                );
-            }
-            say!(
-                "checked {} with {}: the backup can be restored",
-                plural(verified.checked_object_count, "object"),
-                size(verified.checked_bytes)
-            );
-            Ok(())
-        }
-        BackupCommand::Restore(args) => {
-            let from = BackupRepository::open(&args.from)?.with_progress(draw_progress);
-            let point = point(args.at, args.name.as_ref());
-            let member = args.member.as_deref();
-            let restored = match backup::restore(&from, &args.to, point, member).await {
-                Err(error @ backup::BackupError::OfGroup { .. }) => {
-                    return Err(error).context("add --member n0 for the member n0 of a new group");
-                }
-                restored => restored?,
-            };
-            let directory = std::path::absolute(&args.to)?;
-            say!(
-                "restored {} to {}, with the topics, consumer groups and consumer offsets of {}",
-                size(restored.restored_bytes),
-                directory.display(),
-                time(restored.metadata_time_ms)
-            );
-            match member {
-                None => say!(
-                    "start a broker with storePathRootDir={}, under any brokerName",
-                    directory.display()
-                ),
-                Some(id) => say!(
-                    "start the member {id} of a new group with storePathRootDir={}; the group begins when all its members are \
-                     there, each with this backup or with an empty directory",
-                    directory.display()
-                ),
-            }
-            Ok(())
-        }
+        BackupCommand::List(args) => list(args).await,
+        BackupCommand::Verify(args) => verify(args).await,
+        BackupCommand::Restore(args) => restore(args).await,
         BackupCommand::Prune(args) => prune(args).await,
         BackupCommand::Drill(args) => drill::run(args).await,
         BackupCommand::RestorePod(args) => pod::restore(args).await,
     }
 }
 
+async fn list(args: &BackupListArgs) -> Result<()> {
+    let repository = BackupRepository::open(&args.from)?;
+    let mut names = repository.names_by_time().await?;
+    let sizes = backup::sizes(&repository, MAX_LISTED_SIZES).await?;
+    let times = backup::list(&repository).await?;
+
+    let rows: Vec<BackupListEntry> = times
+        .into_iter()
+        .map(|time| BackupListEntry {
+            time,
+            bytes: sizes.get(&time).copied(),
+            names: names.remove(&time).unwrap_or_default(),
+        })
+        .collect();
+
+    args.output.show(&rows, || {
+        if rows.is_empty() {
+            eprintln!("{} contains no backup", args.from);
+            return;
+        }
+        let mut table = TextTable::new(["TIME", "AGE", "SIZE", "NAMES"]);
+        rows.iter().for_each(|row| table.row(row.cells()));
+        table.print();
+    })
+}
+
+async fn verify(args: &BackupVerifyArgs) -> Result<()> {
+    let at_ms = args.at.map(Timestamp::as_millisecond);
+    let outcome = backup::verify(&BackupRepository::open(&args.from)?, at_ms).await?;
+    if !outcome.faults.is_empty() {
+        bail!(
+            "this backup cannot be restored:\n{}",
+            outcome.faults.join("\n")
+        );
+    }
+
+    say!(
+        "checked {} with {}: the backup can be restored",
+        plural(outcome.checked_object_count, "object"),
+        size(outcome.checked_bytes)
+    );
+    Ok(())
+}
+
+async fn restore(args: &BackupRestoreArgs) -> Result<()> {
+    let repository = BackupRepository::open(&args.from)?.with_progress(draw_progress);
+    let point = point(args.at, args.name.as_ref());
+    let member = args.member.as_deref();
+    let outcome = match backup::restore(&repository, &args.to, point, member).await {
+        Err(error @ backup::BackupError::OfGroup { .. }) => {
+            return Err(error).context("add --member n0 for the member n0 of a new group");
+        }
+        result => result?,
+    };
+
+    let directory = std::path::absolute(&args.to)?;
+    say!(
+        "restored {} to {}, with the topics, consumer groups and consumer offsets of {}",
+        size(outcome.restored_bytes),
+        directory.display(),
+        time(outcome.metadata_time_ms)
+    );
+
+    // Tell the user what to do next.
+    match member {
+        None => say!(
+            "start a broker with storePathRootDir={}, under any brokerName",
+            directory.display()
+        ),
+        Some(id) => say!(
+            "start the member {id} of a new group with storePathRootDir={}; the group starts once all its members are \
+             running, each with this backup or with an empty directory",
+            directory.display()
+        ),
+    }
+    Ok(())
+}
+
 async fn prune(args: &BackupPruneArgs) -> Result<()> {
-    let from = BackupRepository::open(&args.from)?;
-    let since = args.keep.map(before);
+    let repository = BackupRepository::open(&args.from)?;
+    let cutoff_ms = args.keep.map(before);
+
+    // Ask for confirmation of all effects before changing anything.
     let mut effects = Vec::new();
     if let Some(name) = &args.name {
-        let is_known = from.names().await?.contains(name);
-        ensure!(is_known, "no backup has the name {name}");
+        let name_exists = repository.names().await?.contains(name);
+        ensure!(name_exists, "no backup has the name {name}");
         effects.push(format!(
             "the backup {name} is no longer protected from deletion"
         ));
     }
-    effects.extend(since.map(|since| {
-        format!(
-            "this deletes the backups that only a restore to a time before {} needs",
-            time(since)
-        )
-    }));
+    if let Some(cutoff_ms) = cutoff_ms {
+        effects.push(format!(
+            "this deletes the backups that are needed only to restore to a time before {}",
+            time(cutoff_ms)
+        ));
+    }
     args.confirm
         .confirm(MessageLossToConfirm::Deleted, &effects.join("; "))?;
+
     if let Some(name) = &args.name {
-        from.remove_name(name).await?;
+        repository.remove_name(name).await?;
         say!("no backup has the name {name} any more");
     }
-    if let Some(since) = since {
-        let pruned = backup::prune(&from, since, now_ms()).await?;
+    if let Some(cutoff_ms) = cutoff_ms {
+        let outcome = backup::prune(&repository, cutoff_ms, now_ms()).await?;
         say!(
             "deleted {} and {}",
-            plural(pruned.deleted_backup_count, "backup"),
-            plural(pruned.deleted_object_count, "object")
+            plural(outcome.deleted_backup_count, "backup"),
+            plural(outcome.deleted_object_count, "object")
         );
     }
     Ok(())
@@ -282,30 +309,34 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
     if let Some(every) = args.every {
         return agent::run(args, every).await;
     }
-    let to = BackupRepository::create(&args.to)?;
+
+    let repository = BackupRepository::create(&args.to)?;
     if let Some(name) = &args.name
-        && let Some(other) = to.named(name).await?
+        && let Some(existing) = repository.named(name).await?
     {
-        ensure_name_unused(name, &other, &args.to, now_ms())?;
+        ensure_name_unused(name, &existing, &args.to, now_ms())?;
     }
-    let to = to.with_progress(draw_progress);
+
+    let repository = repository.with_progress(draw_progress);
     let mut source = BackupSourceStore::new(args.store.clone(), args.commit_log.clone());
-    let created = source.back_up(&to, now_ms()).await?;
-    report(&created, true);
+    let outcome = source.back_up(&repository, now_ms()).await?;
+    report(&outcome, true);
+
     if let Some(name) = &args.name {
         ensure!(
-            created.lagging_store_end_phy_offset.is_none(),
-            "there is no backup {name}: the broker is still copying its log, or is a new one with the directory of another"
+            outcome.lagging_store_end_phy_offset.is_none(),
+            "there is no backup {name}: the broker is still copying its log, or it is a new broker that uses the backup directory of another broker"
         );
-        source.name(&to, name, "", None).await?;
+        source.name(&repository, name, "", None).await?;
     }
     if let Some(keep) = args.keep {
-        source.prune(&to, before(keep), now_ms()).await?;
+        source.prune(&repository, before(keep), now_ms()).await?;
     }
     Ok(())
 }
 
-/// Refuses to take a name from a backup, which would then be deleted like all others.
+/// Fails if another backup still holds `name`. Taking the name away would let that backup be
+/// pruned.
 fn ensure_name_unused(name: &str, other: &NamedBackup, url: &str, now_ms: i64) -> Result<()> {
     ensure!(
         other.keep_until.is_some_and(|until| until <= now_ms),
@@ -316,12 +347,12 @@ fn ensure_name_unused(name: &str, other: &NamedBackup, url: &str, now_ms: i64) -
     Ok(())
 }
 
-/// A backup in the list.
+/// One row of `backup list`.
 #[derive(Debug, Serialize)]
 struct BackupListEntry {
-    /// When it began, in milliseconds since 1970.
+    /// When the backup started, in milliseconds since 1970.
     time: i64,
-    /// What a restore writes; known only for the newest backups.
+    /// The number of bytes that a restore writes; known only for the newest backups.
     bytes: Option<u64>,
     names: Vec<String>,
 }
@@ -338,22 +369,23 @@ impl BackupListEntry {
     }
 }
 
-/// Prints a line for a new backup, and with `always` also if nothing has changed.
-fn report(created: &BackupCreateOutcome, always: bool) {
-    if let Some(missed) = &created.expired_unsaved_phy_offsets {
+/// Prints the outcome of a backup. If nothing was uploaded, prints a line only if `report_unchanged` is set.
+fn report(outcome: &BackupCreateOutcome, report_unchanged: bool) {
+    if let Some(lost_range) = &outcome.expired_unsaved_phy_offsets {
         eprintln!(
             "warning: the broker deleted {} of its log before they were saved; make backups more often than it deletes \
              files (fileReservedTime)",
-            size(missed.end - missed.start)
+            size(lost_range.end - lost_range.start)
         );
     }
-    if created.uploaded_bytes > 0 {
+
+    if outcome.uploaded_bytes > 0 {
         tell!(
             "{}  saved {}",
-            time(created.time_ms),
-            size(created.uploaded_bytes)
+            time(outcome.time_ms),
+            size(outcome.uploaded_bytes)
         );
-    } else if always {
+    } else if report_unchanged {
         tell!("{}  nothing new", time(now_ms()));
     }
 }
@@ -369,21 +401,21 @@ fn size(bytes: u64) -> String {
 
 /// Redraws the progress bar, if standard error is a terminal. The cursor stays below the bar, so
 /// that an error gets its own line.
-fn draw_progress(done: u64, total: u64) {
+fn draw_progress(done_bytes: u64, total_bytes: u64) {
     let mut stderr = std::io::stderr();
-    if total > 0 && stderr.is_terminal() {
-        let erase = if done == 0 { "" } else { "\x1b[A\x1b[2K" };
-        let _ = writeln!(stderr, "{erase}{}", progress_bar(done, total));
+    if total_bytes > 0 && stderr.is_terminal() {
+        let erase = if done_bytes == 0 { "" } else { "\x1b[A\x1b[2K" };
+        let _ = writeln!(stderr, "{erase}{}", progress_bar(done_bytes, total_bytes));
     }
 }
 
-fn progress_bar(done: u64, total: u64) -> String {
-    let percent = done * 100 / total;
+fn progress_bar(done_bytes: u64, total_bytes: u64) -> String {
+    let percent = done_bytes * 100 / total_bytes;
     let bar = "=".repeat(percent as usize / 4);
     format!(
         "[{bar:<25}] {percent:>3}%  {} of {}",
-        size(done),
-        size(total)
+        size(done_bytes),
+        size(total_bytes)
     )
 }
 

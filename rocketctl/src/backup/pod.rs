@@ -1,7 +1,7 @@
 //! `backup restore-pod`: the operator runs it in each broker's pod before the broker starts.
 //!
-//! Invariant: a broker begins empty only on evidence, which is an answer of the object store or of
-//! another member. Whatever does not answer keeps it from starting.
+//! Invariant: a broker starts empty only on evidence, that is, after a response from the object
+//! store or from another member. If either does not respond, the broker does not start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -21,16 +21,17 @@ use operator_executor::backup_agent;
 use super::{at, now_ms, point, size};
 use crate::output::time;
 
-/// How long the other members of the group are waited for. Then the container fails, so that the
-/// status of the cluster shows the reason, and Kubernetes starts it again.
+/// How long to wait for the other members of the group. After that, the container fails, so that
+/// the cluster's status shows the reason, and Kubernetes restarts it.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The file with the time of the restore has the name of the store, with this extension.
+/// The extension of the file that records the time of the restore. The file is named after the
+/// store.
 const RESTORED_EXTENSION: &str = "restored";
 
 #[derive(Args, Debug)]
 pub(crate) struct RestorePodFromBackupArgs {
-    /// The directory with a directory for each pod of the old cluster
+    /// Location of the backups, with one subdirectory for each pod of the old cluster
     #[arg(long, value_name = "URL")]
     from: String,
     /// The name of the old cluster
@@ -39,61 +40,71 @@ pub(crate) struct RestorePodFromBackupArgs {
     /// The name of the new pod
     #[arg(long, value_name = "NAME")]
     pod: String,
-    /// The broker's store
+    /// The broker's store directory
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// Restore nothing if this file exists. The file `groups` beside it has the numbers of the
-    /// broker groups of the new cluster
+    /// Restore nothing if this file exists. The file `groups` in the same directory lists the
+    /// numbers of the new cluster's broker groups
     #[arg(long, value_name = "FILE")]
     unless: Option<PathBuf>,
     /// The new brokers are members of dledger groups
     #[arg(long)]
     dledger: bool,
-    /// Restore the state of this time
+    /// Restore the state at this time
     #[arg(long, value_name = "TIME", value_parser = at)]
     at: Option<Timestamp>,
     /// Restore the backup with this name
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// The backups are those of this very cluster, which is in this namespace. Restore at any time,
-    /// but only if no member of the group has data; without a backup, begin empty
+    /// Restore from the cluster's own backups; the value is the cluster's namespace. This also
+    /// applies after the cluster has started, but only if no member of the group has data. Without
+    /// a backup, the broker starts empty
     #[arg(long, value_name = "NAMESPACE", requires = "unless")]
     when_empty: Option<String>,
-    /// The sidecars of the other members, by ordinal (default: their names in Kubernetes)
+    /// Addresses of the other members' sidecars, ordered by ordinal (default: their Kubernetes DNS
+    /// names)
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     members: Vec<String>,
 }
 
 impl RestorePodFromBackupArgs {
-    /// The numbers in a file of the operator's ConfigMap; none if there is no such file.
+    /// Reads the comma-separated numbers in the file `key` of the operator's ConfigMap. Returns an
+    /// empty list if the file does not exist.
     fn numbers(&self, key: &str) -> Result<Vec<i32>> {
-        let file = self.unless.as_ref().map(|file| file.with_file_name(key));
-        let Some(file) = file.filter(|file| file.exists()) else {
+        let path = self
+            .unless
+            .as_ref()
+            .map(|marker| marker.with_file_name(key));
+        let Some(file) = path.filter(|path| path.exists()) else {
             return Ok(Vec::new());
         };
-        let unreadable = || format!("cannot read {}", file.display());
-        let text = fs::read_to_string(&file).with_context(unreadable)?;
+
+        let read_error = || format!("cannot read {}", file.display());
+        let text = fs::read_to_string(&file).with_context(read_error)?;
         let numbers = text.trim().split(',').map(str::parse);
-        numbers.collect::<Result<_, _>>().with_context(unreadable)
+        numbers.collect::<Result<_, _>>().with_context(read_error)
     }
 
-    /// Asks the other members of a group once.
+    /// Asks each other member of a group once whether it has data, and combines the responses.
     async fn other_members(&self, namespace: &str, group: i32) -> Result<PeerReplicaDataPresence> {
-        let mut sizes = self
-            .numbers(GROUPS_KEY)?
+        let group_numbers = self.numbers(GROUPS_KEY)?;
+        let member_counts = self.numbers(MEMBERS_KEY)?;
+        let (_, member_count) = group_numbers
             .into_iter()
-            .zip(self.numbers(MEMBERS_KEY)?);
-        let (_, size) = sizes
+            .zip(member_counts)
             .find(|(number, _)| *number == group)
-            .context("the operator has not said yet how many members this group has")?;
-        let asked = (1..size)
-            .zip(0..)
-            .map(async |(ordinal, index): (i32, usize)| {
+            .context("the operator has not yet published the number of members of this group")?;
+
+        // This pod has the ordinal 0, so the other members start at 1.
+        let requests = (1..member_count)
+            .enumerate()
+            .map(async |(index, ordinal): (usize, i32)| {
                 let pod = names::broker_pod(&self.cluster, group, ordinal);
                 let host = names::broker_pod_host(&self.cluster, namespace, group, ordinal);
-                let given = self.members.get(index).cloned();
-                let agent = given.unwrap_or_else(|| format!("{host}:{BACKUP_PORT}"));
-                match backup_agent::has_data(&agent, namespace, &pod).await {
+                let configured_address = self.members.get(index).cloned();
+                let address = configured_address.unwrap_or_else(|| format!("{host}:{BACKUP_PORT}"));
+
+                match backup_agent::has_data(&address, namespace, &pod).await {
                     Ok(true) => PeerReplicaDataPresence::Present(pod),
                     Ok(false) => PeerReplicaDataPresence::Absent,
                     Err(error) => PeerReplicaDataPresence::Unknown(format!(
@@ -101,80 +112,64 @@ impl RestorePodFromBackupArgs {
                     )),
                 }
             });
-        Ok(join_all(asked)
-            .await
+
+        let responses = join_all(requests).await;
+        Ok(responses
             .into_iter()
             .max()
             .unwrap_or(PeerReplicaDataPresence::Absent))
     }
 }
 
-/// What the other members of a group have. A later variant outweighs an earlier one.
+/// Whether the other members of a group have data. When responses are combined, a later variant
+/// takes precedence over an earlier one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PeerReplicaDataPresence {
+    /// No member has data.
     Absent,
-    /// With the reason.
+    /// A member could not be queried, for this reason.
     Unknown(String),
-    /// With the pod that has data.
+    /// The member in this pod has data.
     Present(String),
 }
 
-/// Restores the store of the first broker of a group, whose slaves copy everything from it, or of
-/// each member of a dledger group. An existing store stays as it is.
+/// Restores the store of a pod, unless the pod already has one.
 ///
-/// With `--when-empty`, only the first member of a dledger group is restored, too. So the others
-/// always run and can be asked, and only one member decides.
+/// In a master-slave group, only the first broker is restored, and its slaves copy everything from
+/// it. In a dledger group, every member is restored.
+///
+/// With `--when-empty`, only the first member is restored in a dledger group too. The other members
+/// then always start and can be queried, and only one member makes the decision.
 pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     if backup::has_store(&args.to)? {
         say!("{} has a store already", args.to.display());
         return Ok(());
     }
-    let has_begun = args.unless.as_ref().is_some_and(|file| file.exists());
-    if has_begun && args.when_empty.is_none() {
-        say!("the cluster has begun already, so nothing is restored");
+
+    let has_cluster_started = args.unless.as_ref().is_some_and(|file| file.exists());
+    if has_cluster_started && args.when_empty.is_none() {
+        say!("the cluster has already started, so nothing is restored");
         return Ok(());
     }
-    let (group, ordinal) =
-        broker(&args.pod).with_context(|| format!("{} is no pod of a broker", args.pod))?;
-    if ordinal != 0 && (!args.dledger || args.when_empty.is_some()) {
+
+    let (group, ordinal) = parse_pod_name(&args.pod)
+        .with_context(|| format!("{} is not the name of a broker's pod", args.pod))?;
+    let restores_every_member = args.dledger && args.when_empty.is_none();
+    if ordinal != 0 && !restores_every_member {
         say!("{} copies everything from its master", args.pod);
         return Ok(());
     }
+
     let point = point(args.at, args.name.as_ref());
-    let mut chosen = None;
-    let asked = Instant::now();
-    let from = loop {
-        // The members come first, so that a group with data does not depend on the object store.
-        let others = match &args.when_empty {
-            Some(namespace) => args.other_members(namespace, group).await?,
-            None => PeerReplicaDataPresence::Absent,
-        };
-        if let PeerReplicaDataPresence::Present(pod) = &others {
-            say!("{pod} has data, so nothing is restored");
-            return Ok(());
-        }
-        if chosen.is_none() {
-            chosen = choose_backup(args, group, &point, has_begun).await?;
-        }
-        match (&chosen, others) {
-            (None, _) => {
-                say!(
-                    "{} has no backup of broker group {group}, so this one begins empty",
-                    args.cluster
-                );
-                return Ok(());
-            }
-            (_, PeerReplicaDataPresence::Unknown(why)) if asked.elapsed() > MEMBERS_TIMEOUT => {
-                bail!("nothing is restored until all members of the group run: {why}")
-            }
-            (_, PeerReplicaDataPresence::Unknown(_)) => tokio::time::sleep(POLL_INTERVAL).await,
-            (Some(from), _) => break from.clone(),
-        }
+    let Some(from) = wait_for_backup(args, group, &point, has_cluster_started).await? else {
+        return Ok(());
     };
-    // This comes first, so that no restored store is without it.
-    let note = args.to.with_extension(RESTORED_EXTENSION);
-    crate::state::replace(&note, now_ms().to_string().as_bytes())
-        .with_context(|| format!("cannot write {}", note.display()))?;
+
+    // Record the time first, so that every restored store has this record.
+    let time_file = args.to.with_extension(RESTORED_EXTENSION);
+    crate::state::replace(&time_file, now_ms().to_string().as_bytes())
+        .with_context(|| format!("cannot write {}", time_file.display()))?;
+
     let member = args.dledger.then(|| names::member_id(ordinal));
     let restored = backup::restore(&from, &args.to, point, member.as_deref()).await?;
     say!(
@@ -185,66 +180,118 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     Ok(())
 }
 
-/// The backup of a group, if it has one. Until the cluster has begun, it fails unless the backups
-/// of all groups can be restored and the cluster has a group for each. Otherwise the user would
-/// have to delete what some groups have, or would miss messages without noticing.
+/// Returns the backup to restore, once all other members have confirmed that they have no data.
+/// Returns `None`, after printing the reason, if nothing should be restored.
+async fn wait_for_backup(
+    args: &RestorePodFromBackupArgs,
+    group: i32,
+    point: &RestorePoint,
+    has_cluster_started: bool,
+) -> Result<Option<BackupRepository>> {
+    let mut chosen_backup = None;
+    let started_at = Instant::now();
+    loop {
+        // Ask the members first, so that a group with data does not depend on the object store.
+        let peer_data = match &args.when_empty {
+            Some(namespace) => args.other_members(namespace, group).await?,
+            None => PeerReplicaDataPresence::Absent,
+        };
+        if let PeerReplicaDataPresence::Present(pod) = &peer_data {
+            say!("{pod} has data, so nothing is restored");
+            return Ok(None);
+        }
+
+        if chosen_backup.is_none() {
+            chosen_backup = choose_backup(args, group, point, has_cluster_started).await?;
+        }
+        if chosen_backup.is_none() {
+            say!(
+                "{} has no backup of broker group {group}, so this one begins empty",
+                args.cluster
+            );
+            return Ok(None);
+        }
+
+        // A member that does not respond may have newer messages than the backup.
+        let PeerReplicaDataPresence::Unknown(why) = peer_data else {
+            return Ok(chosen_backup);
+        };
+        if started_at.elapsed() > MEMBERS_TIMEOUT {
+            bail!("nothing is restored until all members of the group run: {why}");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the backup of a group, if it has one.
+///
+/// Until the cluster has started, this fails unless the backups of all groups can be restored and
+/// the cluster has a group for each of them. Otherwise the user would have to delete the data that
+/// some groups have already restored, or would miss messages without noticing.
 async fn choose_backup(
     args: &RestorePodFromBackupArgs,
     group: i32,
     point: &RestorePoint,
-    has_begun: bool,
+    has_cluster_started: bool,
 ) -> Result<Option<BackupRepository>> {
     let directories = BackupRepository::open(&args.from)?.subdirectories().await?;
-    let saved = match group_backups(&directories, &args.cluster) {
-        Ok(saved) => saved,
+    let backups_by_group = match group_backups(&directories, &args.cluster) {
+        Ok(backups) => backups,
         Err(_) if args.when_empty.is_some() => return Ok(None),
-        Err(NoBackupsForClusterError {
-            clusters_with_backups: clusters,
-        }) => bail!(
-            "{} contains no backup of a cluster {}; it has those of {}",
-            args.from,
-            args.cluster,
-            if clusters.is_empty() {
+        Err(error) => {
+            let clusters = if error.clusters_with_backups.is_empty() {
                 "none".to_owned()
             } else {
-                clusters.join(", ")
-            }
-        ),
+                error.clusters_with_backups.join(", ")
+            };
+            bail!(
+                "{} contains no backup of a cluster {}; it has those of {clusters}",
+                args.from,
+                args.cluster
+            )
+        }
     };
-    let find = async |group: i32| {
-        let members = saved.get(&group).cloned().unwrap_or_default();
+
+    let best_backup_of = async |group: i32| {
+        let members = backups_by_group.get(&group).cloned().unwrap_or_default();
         match args.when_empty {
             Some(_) => backup_with_log(members, point).await,
             None => most_complete(members, point).await,
         }
     };
-    let own = find(group).await?;
-    let groups = args.numbers(GROUPS_KEY)?;
-    if has_begun || groups.is_empty() {
-        return Ok(own);
+    let group_backup = best_backup_of(group).await?;
+
+    let cluster_groups = args.numbers(GROUPS_KEY)?;
+    if has_cluster_started || cluster_groups.is_empty() {
+        return Ok(group_backup);
     }
-    for &other in groups.iter().filter(|other| **other != group) {
-        find(other).await.with_context(|| {
-            format!("no group begins, because broker group {other} cannot be restored; if the old cluster got it later, leave it out of broker.groups or broker.pools")
+
+    // Every other group of the new cluster must be restorable too.
+    for &other in cluster_groups.iter().filter(|other| **other != group) {
+        best_backup_of(other).await.with_context(|| {
+            format!("no group is started, because broker group {other} cannot be restored; if it was added to the old cluster later, leave it out of broker.groups or broker.pools")
         })?;
     }
-    for (surplus, members) in saved
+
+    // Every group that has messages in its backup must exist in the new cluster.
+    let surplus_groups = backups_by_group
         .iter()
         .rev()
-        .filter(|(saved, _)| !groups.contains(saved))
-    {
+        .filter(|(number, _)| !cluster_groups.contains(number));
+    for (surplus, members) in surplus_groups {
         ensure!(
             backup_with_log(members.clone(), point).await?.is_none(),
-            "no group begins, because the backups have broker group {surplus}, and this cluster does not: add it with broker.groups or broker.pools. If that group was removed on purpose, you can instead move {}/{}-* away",
+            "no group is started, because the backups have broker group {surplus}, and this cluster does not: add it with broker.groups or broker.pools. If that group was removed on purpose, you can instead move {}/{}-* away",
             args.from,
             names::broker_group(&args.cluster, *surplus)
         );
     }
-    Ok(own)
+
+    Ok(group_backup)
 }
 
-/// The best backup of these members, if there is one with anything in its log. On the first day,
-/// members save their empty stores before the first one has started.
+/// Returns the most complete backup of these members, unless its log is empty. Empty backups occur
+/// in a new cluster, where members back up their empty stores before the first member has started.
 async fn backup_with_log(
     members: Vec<BackupRepository>,
     point: &RestorePoint,
@@ -258,7 +305,7 @@ async fn backup_with_log(
     Ok((!is_empty).then_some(best))
 }
 
-/// When this store was filled from a backup, in milliseconds since 1970.
+/// Returns when this store was restored from a backup, in milliseconds since 1970.
 pub(super) fn restored_at(store: &Path) -> io::Result<Option<i64>> {
     match fs::read_to_string(store.with_extension(RESTORED_EXTENSION)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -266,26 +313,19 @@ pub(super) fn restored_at(store: &Path) -> io::Result<Option<i64>> {
     }
 }
 
-/// Whether anything is in the log of a store, synced or not. A file that a broker has only
-/// prepared begins with zeros.
+/// Returns whether the log of a store contains anything, whether or not it has been flushed.
 pub(super) fn has_data(store: &Path) -> io::Result<bool> {
-    let children = |directory: &Path, is_wanted: fn(&str) -> bool| -> io::Result<Vec<PathBuf>> {
-        let mut paths = Vec::new();
-        for entry in fs::read_dir(directory)? {
-            let entry = entry?;
-            paths.extend(is_wanted(&entry.file_name().to_string_lossy()).then(|| entry.path()));
-        }
-        Ok(paths)
-    };
     if !store.try_exists()? {
         return Ok(false);
     }
-    for log in children(store, |name| {
-        name == "commitlog" || name.starts_with("dledger-")
-    })? {
-        for file in children(&log, |name| name.parse::<u64>().is_ok())? {
+
+    let is_log_directory = |name: &str| name == "commitlog" || name.starts_with("dledger-");
+    let is_segment = |name: &str| name.parse::<u64>().is_ok();
+    for log in matching_children(store, is_log_directory)? {
+        for segment in matching_children(&log, is_segment)? {
+            // A segment that the broker has only preallocated starts with zeros.
             let mut head = Vec::new();
-            File::open(file)?.take(8).read_to_end(&mut head)?;
+            File::open(segment)?.take(8).read_to_end(&mut head)?;
             if head.iter().any(|byte| *byte != 0) {
                 return Ok(true);
             }
@@ -294,8 +334,20 @@ pub(super) fn has_data(store: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The number of a broker's group, and its own one in the group.
-fn broker(pod: &str) -> Option<(i32, i32)> {
+/// Returns the paths of the entries of `directory` whose names match the predicate.
+fn matching_children(directory: &Path, is_match: fn(&str) -> bool) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if is_match(&entry.file_name().to_string_lossy()) {
+            paths.push(entry.path());
+        }
+    }
+    Ok(paths)
+}
+
+/// Parses the name of a broker's pod into the number of its group and its ordinal within the group.
+fn parse_pod_name(pod: &str) -> Option<(i32, i32)> {
     let ordinal = pod.rsplit_once('-')?.1.parse().ok()?;
     Some((names::group_of(pod)?, ordinal))
 }
@@ -306,30 +358,33 @@ struct NoBackupsForClusterError {
     clusters_with_backups: Vec<String>,
 }
 
-/// Finds the backups of the brokers of each group, by the names of their pods.
+/// Groups the backup directories of `cluster` by broker group. The directories are named after
+/// pods.
 fn group_backups<T: Clone>(
     directories: &BTreeMap<String, T>,
     cluster: &str,
 ) -> Result<BTreeMap<i32, Vec<T>>, NoBackupsForClusterError> {
     let mut clusters = BTreeSet::new();
     let mut groups = BTreeMap::<i32, Vec<T>>::new();
+
     for (pod, directory) in directories {
-        let Some((of_group, ordinal)) = broker(pod) else {
+        let Some((group, ordinal)) = parse_pod_name(pod) else {
             continue;
         };
-        let suffix = names::broker_pod("", of_group, ordinal);
+        let suffix = names::broker_pod("", group, ordinal);
         let Some(owner) = pod.strip_suffix(&suffix) else {
             continue;
         };
+
         clusters.insert(owner);
         if owner == cluster {
-            groups.entry(of_group).or_default().push(directory.clone());
+            groups.entry(group).or_default().push(directory.clone());
         }
     }
+
     if groups.is_empty() {
-        let clusters = clusters.into_iter().map(str::to_owned).collect();
         return Err(NoBackupsForClusterError {
-            clusters_with_backups: clusters,
+            clusters_with_backups: clusters.into_iter().map(str::to_owned).collect(),
         });
     }
     Ok(groups)
@@ -339,7 +394,7 @@ fn group_backups<T: Clone>(
 mod tests {
     use super::*;
 
-    /// The backup of a store with a topic and without messages.
+    /// Creates the backup of a store that has a topic config but no messages.
     async fn saved(store: &Path, log: &str, to: &Path) {
         for (file, text) in [("config/topics.json", "{}"), (log, "{}")] {
             let path = store.join(file);
@@ -369,7 +424,7 @@ mod tests {
             members: Vec::new(),
         };
         saved(&at("plain"), "commitlog/x", &at("saved/old-broker-0-0")).await;
-        // This broker has begun with an upload only.
+        // This broker has uploaded an object, but has not completed a backup.
         let unfinished = at("saved/old-broker-1-0/objects");
         fs::create_dir_all(&unfinished).unwrap();
         fs::write(unfinished.join("x"), "").unwrap();

@@ -1,10 +1,9 @@
-//! The `Cluster` of KubeBlocks with its RocketMQ addon, in the versions `v1` and `v1alpha1`.
+//! Converts the KubeBlocks `Cluster` resource (`v1` and `v1alpha1`) of the RocketMQ addon.
 //!
-//! Each shard of its sharding is a broker group, whose first replica is an asynchronous master.
+//! Each shard is a broker group, whose first replica is an asynchronous master.
 
 use std::collections::BTreeSet;
 
-use config::properties::Properties;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -23,24 +22,25 @@ pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedRocket
         if object["kind"] != "Cluster" || !version.starts_with("apps.kubeblocks.io/") {
             return None;
         }
+
         let spec = &object["spec"];
         let is_rocketmq = |name: &Value| {
             name.as_str()
                 .is_some_and(|name| name.starts_with("rocketmq"))
         };
-        let is_of_addon =
+        let uses_addon =
             is_rocketmq(&spec["clusterDef"]) || is_rocketmq(&spec["clusterDefinitionRef"]);
-        let shardings = items(&spec["shardings"]).chain(items(&spec["shardingSpecs"]));
-        let mut brokers =
-            shardings.filter(|s| is_of_addon || is_rocketmq(&s["template"]["componentDef"]));
-        let mut converted = convert_cluster(object, brokers.next()?, objects);
-        let others = brokers.map(|s| {
-            format!(
+        let mut broker_shardings = items(&spec["shardings"])
+            .chain(items(&spec["shardingSpecs"]))
+            .filter(|sharding| uses_addon || is_rocketmq(&sharding["template"]["componentDef"]));
+
+        let mut converted = convert_cluster(object, broker_shardings.next()?, objects);
+        for sharding in broker_shardings {
+            converted.warnings.push(format!(
                 "the sharding {} is left out: only the first one is converted",
-                s["name"]
-            )
-        });
-        converted.warnings.extend(others);
+                sharding["name"]
+            ));
+        }
         Some(converted)
     })
 }
@@ -49,13 +49,14 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// The variables in the annotation of a cluster; null if it has none.
+/// The environment variables in the cluster's [`EXTRA_ENV`] annotation, or null if it has none.
 fn extra_env(cluster: &Value) -> serde_json::Result<Value> {
     let annotation = cluster["metadata"]["annotations"][EXTRA_ENV].as_str();
     annotation.map_or(Ok(Value::Null), serde_json::from_str)
 }
 
-/// Whether a switch of the addon is on. Its chart writes them into an annotation and into `env`.
+/// Whether a feature switch of the addon is on. The addon's Helm chart writes switches both into an
+/// annotation (`extra`) and into the template's `env`.
 fn is_on(extra: &Value, template: &Value, name: &str) -> bool {
     let variable = items(&template["env"]).find(|variable| variable["name"] == name);
     let value = variable.map_or(&extra[name], |variable| &variable["value"]);
@@ -64,14 +65,16 @@ fn is_on(extra: &Value, template: &Value, name: &str) -> bool {
 
 /// The `broker.conf` that KubeBlocks has rendered for each shard of this cluster.
 fn rendered_files<'a>(cluster: &Value, objects: &'a [Value]) -> Vec<&'a str> {
-    let is_own = |object: &&Value| {
+    let belongs_to_cluster = |object: &&Value| {
         let metadata = &object["metadata"];
         object["kind"] == "ConfigMap"
             && metadata["labels"]["app.kubernetes.io/instance"] == name_of(cluster)
             && metadata["namespace"] == cluster["metadata"]["namespace"]
     };
-    let own = objects.iter().filter(is_own);
-    own.filter_map(|map| map["data"]["broker.conf"].as_str())
+    objects
+        .iter()
+        .filter(belongs_to_cluster)
+        .filter_map(|map| map["data"]["broker.conf"].as_str())
         .collect()
 }
 
@@ -90,6 +93,7 @@ fn convert_cluster(
         broker_confs: vec![files.first().copied().unwrap_or(ADDON_KEYS)],
         ..LegacyClusterToConvert::default()
     };
+
     let extra = extra_env(cluster).unwrap_or_else(|error| {
         old.warnings.push(format!(
             "the annotation {EXTRA_ENV} is ignored, because it is not JSON: {error}"
@@ -99,50 +103,28 @@ fn convert_cluster(
     if is_on(&extra, template, "ENABLE_DLEDGER") {
         old.election = MasterElectionBackend::DLedger;
     }
+
     let mut new = old.spec();
-    // Names that are not valid for an object are changed, but clients know the cluster by this one.
+    // The object may have to be renamed, but clients know the cluster by its original name.
     new.insert("clusterName".to_owned(), name_of(cluster).into());
     super::remove_name_keys(&mut new);
-    let name = |file: &&str| {
-        Some(
-            Properties::parse(file.as_bytes())
-                .ok()?
-                .get("brokerName")?
-                .trim()
-                .to_owned(),
-        )
-    };
-    let names: BTreeSet<String> = files.iter().filter_map(name).collect();
+    let names: BTreeSet<String> = files
+        .iter()
+        .filter_map(|file| super::find_property(&[*file], "brokerName"))
+        .collect();
     if i64::try_from(names.len()) == Ok(old.broker_group_count) {
         add(&mut new, "broker", "names", Some(json!(names)));
     } else {
-        old.warnings.push("the ConfigMaps of the shards are not all in the files, so the brokers get new names, and changed keys may be missing: add them with another -f".to_owned());
+        old.warnings.push("the ConfigMaps of some shards are not in the files, so the brokers get new names and changed settings may be missing; add the ConfigMaps with another -f".to_owned());
     }
+
     if is_on(&extra, template, "ENABLE_ACL") {
-        old.warnings.push("ENABLE_ACL: the new cluster is open to everybody until you set spec.security.authentication, and make a RocketUser for each account".to_owned());
+        old.warnings.push("ENABLE_ACL: the new cluster is open to everyone until you set spec.security.authentication and create a RocketUser for each account".to_owned());
     }
+
     add_component(&mut new, "broker", cluster, template);
-    for component in items(&cluster["spec"]["componentSpecs"]) {
-        let name = component["name"].as_str().unwrap_or_default();
-        let kind = component["componentDef"].as_str().unwrap_or(name);
-        if kind.contains("namesrv") {
-            add(
-                &mut new,
-                "nameServer",
-                "replicas",
-                Some(component["replicas"].clone()),
-            );
-            add_component(&mut new, "nameServer", cluster, component);
-        } else if kind.contains("dashboard") {
-            new.insert("console".to_owned(), json!({}));
-        } else if kind.contains("exporter") {
-            old.warnings.push(format!(
-                "component {name}: the servers export their metrics themselves, under other names"
-            ));
-        } else {
-            old.warnings.push(format!("component {name} is left out"));
-        }
-    }
+    add_other_components(&mut new, cluster, &mut old.warnings);
+
     for field in ["services", "backup"]
         .into_iter()
         .filter(|field| !cluster["spec"][field].is_null())
@@ -151,9 +133,37 @@ fn convert_cluster(
             "spec.{field} is left out: see spec.listeners and spec.broker.backup"
         ));
     }
+
     old.converted(new)
 }
 
+/// Converts the components other than the brokers: name servers, dashboard and exporter.
+fn add_other_components(
+    spec: &mut Map<String, Value>,
+    cluster: &Value,
+    warnings: &mut Vec<String>,
+) {
+    for component in items(&cluster["spec"]["componentSpecs"]) {
+        let name = component["name"].as_str().unwrap_or_default();
+        let kind = component["componentDef"].as_str().unwrap_or(name);
+
+        if kind.contains("namesrv") {
+            let replicas = component["replicas"].clone();
+            add(spec, "nameServer", "replicas", Some(replicas));
+            add_component(spec, "nameServer", cluster, component);
+        } else if kind.contains("dashboard") {
+            spec.insert("console".to_owned(), json!({}));
+        } else if kind.contains("exporter") {
+            warnings.push(format!(
+                "component {name}: the servers export their own metrics, under different names"
+            ));
+        } else {
+            warnings.push(format!("component {name} is left out"));
+        }
+    }
+}
+
+/// Adds the pod settings, resources and storage of a component to `part` of the spec.
 fn add_component(spec: &mut Map<String, Value>, part: &str, cluster: &Value, component: &Value) {
     let mut pod = pod_settings(&cluster["spec"]["schedulingPolicy"]);
     pod.extend(pod_settings(&component["schedulingPolicy"]));

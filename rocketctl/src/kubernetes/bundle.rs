@@ -1,4 +1,5 @@
-//! A support bundle: everything that helps others to understand a problem, in one file.
+//! Collects a support bundle: the objects, events and logs that help to diagnose a problem, in one
+//! archive.
 
 use std::fs;
 use std::path::Path;
@@ -10,10 +11,10 @@ use serde_json::Value;
 
 use super::Kubectl;
 
-/// Lines of each log.
+/// The kubectl option that limits the length of each log.
 const LINES: &str = "--tail=5000";
 const MASK: &str = "******";
-/// Parts of the names of keys and options with secrets, in lower case.
+/// Lower-case substrings that mark the name of a key or option as holding a secret.
 const SECRET_WORDS: [&str; 6] = [
     "password",
     "secret",
@@ -23,15 +24,14 @@ const SECRET_WORDS: [&str; 6] = [
     "authenticationuser",
 ];
 
-/// Collects the responses of kubectl in a directory and packs it. A response that kubectl refuses
-/// is left out, and its error is in the file instead.
-pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator: &str) -> Result<()> {
-    let at = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S");
-    let name = format!("rocket-{cluster}-{at}");
+/// Saves the output of several kubectl commands in a directory and packs it into an archive. If a
+/// command fails, its file contains the error instead.
+pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator_namespace: &str) -> Result<()> {
+    let timestamp = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S");
+    let name = format!("rocket-{cluster}-{timestamp}");
     let directory = Path::new(&name);
     fs::create_dir(directory).with_context(|| format!("cannot create the directory {name}"))?;
-    let of = format!("{LABEL_CLUSTER}={cluster}");
-    const KINDS: &str = "statefulsets,pods,services,configmaps,poddisruptionbudgets,networkpolicies,persistentvolumeclaims";
+
     let requests: [(&str, &[&str]); 3] = [
         ("versions.txt", &["version"]),
         ("nodes.txt", &["get", "nodes", "-o", "wide"]),
@@ -40,16 +40,29 @@ pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator: &str) -> Resul
     for (file, arguments) in requests {
         save_output(kubectl, directory, file, arguments)?;
     }
-    let objects: [(&str, &[&str]); 3] = [
+
+    let selector = format!("{LABEL_CLUSTER}={cluster}");
+    save_objects(kubectl, directory, cluster, &selector)?;
+    save_pod_logs(kubectl, directory, &selector)?;
+    save_operator_log(kubectl, directory, operator_namespace)?;
+
+    pack(&name)
+}
+
+/// Saves the cluster's Kubernetes objects as JSON, with secret values masked.
+fn save_objects(kubectl: &Kubectl, directory: &Path, cluster: &str, selector: &str) -> Result<()> {
+    const KINDS: &str = "statefulsets,pods,services,configmaps,poddisruptionbudgets,networkpolicies,persistentvolumeclaims";
+    let queries: [(&str, &[&str]); 3] = [
         ("cluster.json", &["rocketcluster", cluster]),
         (
             "topics.json",
             &["rockettopics,rocketconsumergroups,rocketbackups,rocketusers"],
         ),
-        ("objects.json", &[KINDS, "-l", &of]),
+        ("objects.json", &[KINDS, "-l", selector]),
     ];
-    for (file, which) in objects {
-        let arguments = [&["get", "-o", "json"], which].concat();
+
+    for (file, query) in queries {
+        let arguments = [&["get", "-o", "json"], query].concat();
         let text = kubectl.run(&arguments).and_then(|text| {
             let mut objects = serde_json::from_str(&text)?;
             mask(&mut objects);
@@ -57,34 +70,48 @@ pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator: &str) -> Resul
         });
         save(directory, file, &arguments, text)?;
     }
-    let pods = kubectl.run(&["get", "pods", "-l", &of, "-o", "name"])?;
+    Ok(())
+}
+
+/// Saves the log of each selected pod, and its previous log if it has restarted.
+fn save_pod_logs(kubectl: &Kubectl, directory: &Path, selector: &str) -> Result<()> {
+    let pods = kubectl.run(&["get", "pods", "-l", selector, "-o", "name"])?;
     for pod in pods.lines() {
-        let short = pod.trim_start_matches("pod/");
-        let logs = ["logs", "--all-containers", "--timestamps", LINES, pod];
-        save_output(kubectl, directory, &format!("{short}.log"), &logs)?;
-        let earlier = [&logs[..], &["--previous"]].concat();
-        if let Ok(text) = kubectl.run(&earlier) {
-            write(directory, &format!("{short}.previous.log"), &text)?;
+        let name = pod.trim_start_matches("pod/");
+        let arguments = ["logs", "--all-containers", "--timestamps", LINES, pod];
+        save_output(kubectl, directory, &format!("{name}.log"), &arguments)?;
+
+        let previous_arguments = [&arguments[..], &["--previous"]].concat();
+        if let Ok(text) = kubectl.run(&previous_arguments) {
+            write(directory, &format!("{name}.previous.log"), &text)?;
         }
     }
-    let of_operator = Kubectl {
-        namespace: Some(operator.to_owned()),
+    Ok(())
+}
+
+fn save_operator_log(kubectl: &Kubectl, directory: &Path, namespace: &str) -> Result<()> {
+    let operator_kubectl = Kubectl {
+        namespace: Some(namespace.to_owned()),
         ..kubectl.clone()
     };
-    let app = "app.kubernetes.io/name=rocketcluster-operator";
-    let logs = ["logs", "--prefix", "--timestamps", LINES, "-l", app];
-    save_output(&of_operator, directory, "operator.log", &logs)?;
+    let selector = "app.kubernetes.io/name=rocketcluster-operator";
+    let arguments = ["logs", "--prefix", "--timestamps", LINES, "-l", selector];
+    save_output(&operator_kubectl, directory, "operator.log", &arguments)
+}
 
-    let packed = format!("{name}.tar.gz");
-    let tar = Command::new("tar").args(["-czf", &packed, &name]).status();
+/// Replaces the directory `name` with a `.tar.gz` archive. The directory is kept if `tar` fails.
+fn pack(name: &str) -> Result<()> {
+    let archive = format!("{name}.tar.gz");
+    let tar = Command::new("tar").args(["-czf", &archive, name]).status();
+
     if tar.is_ok_and(|status| status.success()) {
-        fs::remove_dir_all(directory).with_context(|| format!("cannot remove {name}"))?;
+        fs::remove_dir_all(name).with_context(|| format!("cannot remove {name}"))?;
         say!(
-            "{packed} has objects, events and logs, and no Secrets; passwords in objects are masked, but look through the logs before you publish it"
+            "{archive} contains objects, events and logs, but no Secrets; passwords in objects are masked, but review the logs before you share it"
         );
     } else {
         say!(
-            "the directory {name} has objects, events and logs, and no Secrets; `tar` could not pack it"
+            "the directory {name} contains objects, events and logs, but no Secrets; `tar` could not pack it"
         );
     }
     Ok(())
@@ -100,34 +127,19 @@ fn save(directory: &Path, file: &str, arguments: &[&str], output: Result<String>
     write(directory, file, &text)
 }
 
-/// Hides what users may have put into objects in place of a Secret: the values of all environment
-/// variables and headers, and those of keys and options whose names suggest a secret.
+/// Masks secrets that users may have written directly into objects instead of into a Secret: the
+/// values of all environment variables and HTTP headers, and the values of keys and options whose
+/// names suggest a secret.
 fn mask(value: &mut Value) {
     match value {
         Value::Object(fields) => {
-            for (name, inner) in fields {
-                match (name.as_str(), inner) {
-                    ("env" | "httpHeaders", Value::Array(variables)) => {
-                        let values = variables.iter_mut().filter_map(|v| v.get_mut("value"));
-                        values.for_each(|value| *value = MASK.into());
-                    }
-                    ("config" | "annotations", Value::Object(keys)) => {
-                        for (key, value) in keys {
-                            if suggests_secret(key) {
-                                *value = MASK.into();
-                            } else {
-                                mask(value);
-                            }
-                        }
-                    }
-                    ("args" | "command", Value::Array(words)) => mask_arguments(words),
-                    (_, inner) => mask(inner),
-                }
+            for (name, field) in fields {
+                mask_field(name, field);
             }
         }
         Value::Array(items) => items.iter_mut().for_each(mask),
         Value::String(text) => {
-            // Annotations have copies of specs as JSON.
+            // Annotations may contain a copy of a spec as JSON.
             *text = match serde_json::from_str(text) {
                 Ok(mut copy @ Value::Object(_)) => {
                     mask(&mut copy);
@@ -140,23 +152,44 @@ fn mask(value: &mut Value) {
     }
 }
 
+/// Masks one field of an object, in the way that its name calls for.
+fn mask_field(name: &str, field: &mut Value) {
+    match (name, field) {
+        ("env" | "httpHeaders", Value::Array(variables)) => {
+            let values = variables.iter_mut().filter_map(|v| v.get_mut("value"));
+            values.for_each(|value| *value = MASK.into());
+        }
+        ("config" | "annotations", Value::Object(entries)) => {
+            for (key, value) in entries {
+                if suggests_secret(key) {
+                    *value = MASK.into();
+                } else {
+                    mask(value);
+                }
+            }
+        }
+        ("args" | "command", Value::Array(words)) => mask_arguments(words),
+        (_, other) => mask(other),
+    }
+}
+
 /// Masks both `--password=VALUE` and `--password VALUE`.
 fn mask_arguments(words: &mut [Value]) {
-    let mut follows_option = false;
+    let mut follows_secret_option = false;
     for word in words {
         let text = word.as_str().unwrap_or_default();
         let is_option = text.starts_with('-');
         let takes_secret = is_option && !text.contains('=') && suggests_secret(text);
-        if follows_option && !is_option {
+        if follows_secret_option && !is_option {
             *word = MASK.into();
         } else {
             mask(word);
         }
-        follows_option = takes_secret;
+        follows_secret_option = takes_secret;
     }
 }
 
-/// Masks a line such as `key=value` from the first value on whose name suggests a secret.
+/// Masks the rest of a line after the first `name=` whose name suggests a secret.
 fn mask_assignment(line: &str) -> String {
     let mut names = line.match_indices('=').map(|(at, _)| &line[..at]);
     match names.find(|before| suggests_secret(before)) {

@@ -16,39 +16,43 @@ use serde_json::{Value, from_value};
 
 use crate::manifest;
 
-/// Prints the changes. `wanted` is the cluster on the command line, and `get` runs `kubectl get`.
+/// Prints the changes that applying `file` would cause. `expected_name` is the cluster named on the
+/// command line, if any, and `get` runs `kubectl get`.
 pub(super) fn show(
     file: &Path,
-    wanted: Option<&str>,
+    expected_name: Option<&str>,
     get: impl Fn(&[&str]) -> Result<Option<Value>>,
 ) -> Result<()> {
     let text = manifest::read(file)?;
-    // The first look only finds the name, so the rules about changes do not apply yet.
-    let new = manifest::check(file, &text, None)?;
-    let name = new.cluster.name.as_str();
+    // This first check only finds the cluster's name, so it skips the transition rules.
+    let file_manifest = manifest::check(file, &text, None)?;
+    let name = file_manifest.cluster.name.as_str();
     ensure!(
-        wanted.is_none_or(|wanted| wanted == name),
-        "{} has the RocketCluster {name}",
+        expected_name.is_none_or(|expected_name| expected_name == name),
+        "{} defines a different RocketCluster: {name}",
         file.display()
     );
-    let Some(old) = get(&["rocketcluster", name, "--ignore-not-found"])? else {
-        let pods = desired_pods(&new.cluster).len();
+
+    let Some(old_resource) = get(&["rocketcluster", name, "--ignore-not-found"])? else {
+        let pods = desired_pods(&file_manifest.cluster).len();
         say!(
-            "there is no {name} yet: it would be created, with {}",
+            "{name} does not exist yet: it would be created, with {}",
             protocol::wording::plural(pods, "pod")
         );
         return Ok(());
     };
-    let new = manifest::check(file, &text, Some(&old))?.resource;
+    let new_resource = manifest::check(file, &text, Some(&old_resource))?.resource;
+
     let items = |arguments: &[&str]| -> Result<Value> {
-        let list = get(arguments)?.context("kubectl has printed no list")?;
+        let list = get(arguments)?.context("kubectl did not print a list")?;
         Ok(list["items"].clone())
     };
-    let of_cluster = format!("{LABEL_CLUSTER}={name}");
-    let sets: Vec<StatefulSet> = from_value(items(&["statefulsets", "-l", &of_cluster])?)?;
+    let selector = format!("{LABEL_CLUSTER}={name}");
+    let sets: Vec<StatefulSet> = from_value(items(&["statefulsets", "-l", &selector])?)?;
     let topics: Vec<RocketTopic> = from_value(items(&["rockettopics"])?)?;
-    let old: RocketCluster = from_value(old)?;
-    let new: RocketCluster = from_value(new)?;
+    let old: RocketCluster = from_value(old_resource)?;
+    let new: RocketCluster = from_value(new_resource)?;
+
     let changes = compare(&old, new, &sets, &topics)?;
     if changes.is_empty() {
         say!("nothing would change");
@@ -56,6 +60,7 @@ pub(super) fn show(
     for change in changes {
         say!("{change}");
     }
+
     let mut conditions = old.status.iter().flat_map(|status| &status.conditions);
     if old.spec.paused || conditions.any(|c| c.type_ == PROGRESSING && c.status == "True") {
         say!("an earlier change may still restart pods: see `kubectl rocket plan {name}`");
@@ -63,7 +68,7 @@ pub(super) fn show(
     Ok(())
 }
 
-/// The operator's defaults, as far as a running cluster shows them.
+/// Infers the operator's default image from the status and StatefulSets of a running cluster.
 pub(super) fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -> OperatorDefaults {
     let mut defaults = OperatorDefaults::default();
     if let Some(version) = cluster
@@ -73,23 +78,23 @@ pub(super) fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -
     {
         defaults.tag = version;
     }
+
     let repository = || {
         let pod = sets.first()?.spec.as_ref()?.template.spec.as_ref()?;
         Some(pod.containers.first()?.image.as_ref()?.rsplit_once('/')?.0)
     };
-    if cluster
+    let uses_default_repository = cluster
         .spec
         .image
         .as_ref()
-        .is_none_or(|image| image.repository.is_none())
-        && let Some(repository) = repository()
-    {
+        .is_none_or(|image| image.repository.is_none());
+    if uses_default_repository && let Some(repository) = repository() {
         repository.clone_into(&mut defaults.repository);
     }
     defaults
 }
 
-/// The number of broker groups that have each ordered or compacted topic of a cluster.
+/// For each ordered or compacted topic of the cluster, the number of broker groups that host it.
 fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32> {
     let placement = |topic: &RocketTopic| {
         let spec = &topic.spec;
@@ -105,7 +110,8 @@ fn ordered_topics(cluster: &str, topics: &[RocketTopic]) -> BTreeMap<String, i32
     topics.iter().filter_map(placement).collect()
 }
 
-/// One line for each kind of change.
+/// Describes the effects of replacing the spec of `running` with that of `changed`, one line for
+/// each kind of effect.
 fn compare(
     running: &RocketCluster,
     changed: RocketCluster,
@@ -117,40 +123,49 @@ fn compare(
         spec: changed.spec,
         ..running.clone()
     };
+
     let old = validate(running, &defaults)?;
     let new = validate(&changed, &defaults)?;
     let effects = forecast(&old, &new, sets, &ordered_topics(&old.name, topics));
+
     let mut lines = Vec::new();
-    let mut add = |what: &str, names: &[String]| {
+    let mut add = |action: &str, names: &[String]| {
         if !names.is_empty() {
-            lines.push(format!("{what}: {}", names.join(", ")));
+            lines.push(format!("{action}: {}", names.join(", ")));
         }
     };
     add("create", &effects.created);
     add("remove", &effects.removed);
-    for (why, pods) in by_reasons(&effects.restarts) {
-        add(&format!("restart one at a time, because of {why}"), &pods);
+    for (reasons, pods) in group_by_reasons(&effects.restarts) {
+        add(
+            &format!("restart one at a time, because of {reasons}"),
+            &pods,
+        );
     }
-    for (keys, pods) in by_reasons(&effects.reconfigured) {
+    for (keys, pods) in group_by_reasons(&effects.reconfigured) {
         add(&format!("change {keys} without a restart"), &pods);
     }
     add(
-        "refuse another storage class, which needs an elected master, for",
+        "keep the old storage class, because changing it needs an elected master",
         &effects.refused_groups,
     );
-    add("move keys to other queues", &effects.key_moves);
     add(
-        "remove no group until spec.broker.rebalanceTopics lets the keys move of",
+        "move the message keys of these topics to other queues",
+        &effects.key_moves,
+    );
+    add(
+        "remove no group until spec.broker.rebalanceTopics lists these topics",
         &effects.blocking_topics,
     );
+
     if lines.is_empty() && !new.paused && build(&old) != build(&new) {
         lines.push("change Services, labels or other objects, without a restart".to_owned());
     }
     Ok(lines)
 }
 
-/// Pods with the same reasons are in one line.
-fn by_reasons(pods: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
+/// Groups pods by their comma-separated list of reasons.
+fn group_by_reasons(pods: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
     let mut lines: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (pod, reasons) in pods {
         lines
@@ -228,7 +243,7 @@ mod tests {
 
         for (broker, last) in [
             ("{groups: 3}", "create: demo-broker-2-0"),
-            ("{groups: 1}", "lets the keys move of: orders"),
+            ("{groups: 1}", "lists these topics: orders"),
             (
                 "{groups: 3, rebalanceTopics: [orders]}",
                 "other queues: orders",

@@ -15,52 +15,66 @@ use serde_json::{from_value, json};
 use super::Kubectl;
 use super::changes::operator_defaults;
 
-/// Limit for pulling the image, attaching the volume and reading one file of the log.
+/// Time limit for pulling the image, attaching the volume and reading one commit log file.
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Prints where the log of this broker begins and ends. `wanted` is its pod, or the end of that name.
-pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, wanted: &str) -> Result<()> {
+/// Prints where a broker's commit log begins and ends. `pod_suffix` is the name of the broker's
+/// pod, or a suffix of that name.
+pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, pod_suffix: &str) -> Result<()> {
     let name = cluster.metadata.name.as_deref().unwrap_or_default();
-    let labels = format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}=broker");
-    let running = kubectl.run(&["get", "pods", "-l", &labels, "-o", "name"])?;
+    let selector = format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}=broker");
+    let running_pods = kubectl.run(&["get", "pods", "-l", &selector, "-o", "name"])?;
     ensure!(
-        running.trim().is_empty(),
-        "{name} still has brokers: run `kubectl rocket hibernate {name}`, and wait until its pods are gone"
+        running_pods.trim().is_empty(),
+        "{name} still has running brokers: run `kubectl rocket hibernate {name}`, and wait until its pods are gone"
     );
-    let claims = kubectl.run(&["get", "pvc", "-l", &labels, "-o", "name"])?;
+
+    // The pods are gone, so find the broker by its volume claim.
+    let claims = kubectl.run(&["get", "pvc", "-l", &selector, "-o", "name"])?;
     let prefix = format!("persistentvolumeclaim/{CLAIM}-");
     let pods = Vec::from_iter(claims.lines().filter_map(|line| line.strip_prefix(&prefix)));
-    let broker = super::find(&pods, wanted).with_context(|| {
-        let all = pods.join(", ");
-        format!("{name} has no volume of a broker {wanted}; there are those of {all}")
+    let broker = super::find(&pods, pod_suffix).with_context(|| {
+        let pod_list = pods.join(", ");
+        format!(
+            "{name} has no volume for the broker {pod_suffix}; there are volumes for {pod_list}"
+        )
     })?;
-    let (set, _ordinal) = broker.rsplit_once('-').unwrap_or_default();
-    let set: StatefulSet = from_value(kubectl.json(&["get", "statefulset", set])?)?;
+
+    let (set_name, _ordinal) = broker.rsplit_once('-').unwrap_or_default();
+    let set: StatefulSet = from_value(kubectl.json(&["get", "statefulset", set_name])?)?;
     let defaults = operator_defaults(cluster, std::slice::from_ref(&set));
     let image = validate(cluster, &defaults)?.broker.tools_image;
     let template = set.spec.and_then(|set| set.template.spec);
     let spec = pod_spec(template.unwrap_or_default(), broker, &image);
 
-    let pod = format!("{broker}-inspect");
-    let delete = || kubectl.run(&["delete", "pod", &pod, "--ignore-not-found"]);
+    run_to_completion(kubectl, &format!("{broker}-inspect"), &image, &spec)
+}
+
+/// Runs a temporary pod, prints its output and deletes it. If the pod fails, its output becomes the
+/// error.
+fn run_to_completion(kubectl: &Kubectl, pod: &str, image: &str, spec: &PodSpec) -> Result<()> {
+    // An interrupted call may have left a pod with this name.
+    let delete = || kubectl.run(&["delete", "pod", pod, "--ignore-not-found"]);
     delete()?;
-    let image = format!("--image={image}");
+
+    let image_option = format!("--image={image}");
     let overrides = format!("--overrides={}", json!({"apiVersion": "v1", "spec": spec}));
-    kubectl.run(&["run", &pod, "--restart=Never", &image, &overrides])?;
-    let has_succeeded = wait_for_end(kubectl, &pod)?;
-    let output = kubectl.run(&["logs", &pod])?;
+    kubectl.run(&["run", pod, "--restart=Never", &image_option, &overrides])?;
+    let has_succeeded = wait_for_end(kubectl, pod)?;
+    let output = kubectl.run(&["logs", pod])?;
     delete()?;
+
     let output = output.trim();
     ensure!(has_succeeded, "{}", output.trim_start_matches("error: "));
     say!("{output}");
     Ok(())
 }
 
-/// Returns whether the pod has succeeded.
+/// Waits for the pod to terminate, and returns whether it succeeded.
 fn wait_for_end(kubectl: &Kubectl, name: &str) -> Result<bool> {
-    let began = Instant::now();
-    while began.elapsed() < TIMEOUT {
+    let started_at = Instant::now();
+    while started_at.elapsed() < TIMEOUT {
         let pod: Pod = from_value(kubectl.json(&["get", "pod", name])?)?;
         match pod.status.and_then(|status| status.phase).as_deref() {
             Some("Succeeded") => return Ok(true),
@@ -68,10 +82,13 @@ fn wait_for_end(kubectl: &Kubectl, name: &str) -> Result<bool> {
             _ => std::thread::sleep(POLL_INTERVAL),
         }
     }
-    bail!("the pod {name} has not ended: see `kubectl describe pod {name}`, and delete it")
+    bail!(
+        "the pod {name} did not finish in time: check it with `kubectl describe pod {name}`, then delete it"
+    )
 }
 
-/// A pod that may run where the broker's does, with the broker's user and volume.
+/// Builds the spec of the inspection pod. It has the broker's scheduling constraints, user and
+/// volume.
 fn pod_spec(template: PodSpec, broker: &str, image: &str) -> PodSpec {
     let server = template.containers.into_iter().next().unwrap_or_default();
     let args = ["store", "inspect", "--store", STORE_DIR];

@@ -1,7 +1,6 @@
-//! `kubectl rocket`: what a platform team needs to know and do about RocketClusters in Kubernetes.
+//! `kubectl rocket`: the kubectl plugin that inspects and operates RocketClusters in Kubernetes.
 //!
-//! It runs `kubectl` for every request, so contexts, logins and permissions are those that the user
-//! has there.
+//! It runs `kubectl` for every request, so it uses the user's contexts, logins and permissions.
 
 mod bundle;
 mod changes;
@@ -44,18 +43,18 @@ pub(crate) struct KubectlPluginCli {
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options")]
 struct Kubectl {
-    /// Namespace (default: that of the current context)
+    /// Namespace (default: the namespace of the current context)
     #[arg(short = 'n', long, global = true)]
     namespace: Option<String>,
-    /// Context of the kubeconfig
+    /// The kubeconfig context to use
     #[arg(long, global = true)]
     context: Option<String>,
-    /// Path of the kubeconfig
+    /// Path to the kubeconfig file
     #[arg(long, global = true, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
 }
 
-/// A RocketCluster.
+/// Selects a RocketCluster.
 #[derive(Args, Debug)]
 struct TargetClusterArgs {
     /// Name of the RocketCluster (default: the only one in the namespace)
@@ -72,106 +71,108 @@ enum KubectlPluginCommand {
         #[arg(short = 'o', long, value_enum, default_value_t)]
         output: OutputFormat,
     },
-    /// Show what the operator does next and why it waits, or what a changed file would do
+    /// Show the operator's next steps and why it is waiting, or preview a changed file
     Plan {
         #[command(flatten)]
         target: TargetClusterArgs,
-        /// File with the changed RocketCluster; nothing is applied
+        /// Preview the effects of the RocketCluster in this file, without applying it
         #[arg(short = 'f', long = "file", value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Show which topics the loss of a node or a zone would stop, and what could be lost
+    /// Predict which topics would stop and which messages could be lost if a node or zone failed
     WhatIf {
         #[command(flatten)]
         target: TargetClusterArgs,
-        /// What is lost: `node/NAME` or `zone/NAME`
+        /// The node or zone that fails, as `node/NAME` or `zone/NAME`
         #[arg(long, value_name = "KIND/NAME")]
         lose: FailureDomain,
         /// Output format
         #[arg(short = 'o', long, value_enum, default_value_t)]
         output: OutputFormat,
     },
-    /// Restart all pods one after the other, slaves before their masters
+    /// Restart all pods one at a time, slaves before their masters
     Roll {
         #[command(flatten)]
         target: TargetClusterArgs,
-        /// Only brokers, or only name servers
+        /// Restart only the brokers, or only the name servers
         #[arg(long, value_parser = ["broker", "namesrv"])]
         component: Option<String>,
-        /// Only this pod, or the end of its name such as `broker-0-1`
+        /// Restart only this broker pod, given by its name or a suffix such as `broker-0-1`
         #[arg(long, conflicts_with = "component")]
         pod: Option<String>,
     },
-    /// Let the operator change nothing until `resume`
+    /// Stop the operator from changing the cluster until you run `resume`
     Pause(TargetClusterArgs),
-    /// Let the operator work again after `pause` or `hibernate`
+    /// Resume normal operation after `pause` or `hibernate`
     Resume(TargetClusterArgs),
-    /// Stop all pods until `resume`; volumes and addresses stay
+    /// Stop all pods until you run `resume`; volumes and addresses are kept
     Hibernate(TargetClusterArgs),
-    /// Let a broker take no new messages; consumers still read the others
+    /// Stop a broker from accepting new messages; consumers can still read its stored messages
     Drain {
-        /// The broker's pod, or the end of its name such as `broker-0-1`
+        /// Name of the broker's pod, or a suffix such as `broker-0-1`
         pod: String,
         #[command(flatten)]
         target: TargetClusterArgs,
     },
-    /// Let a broker take new messages again after `drain`
+    /// Let a broker accept new messages again after `drain`
     Undrain {
-        /// The broker's pod, or the end of its name such as `broker-0-1`
+        /// Name of the broker's pod, or a suffix such as `broker-0-1`
         pod: String,
         #[command(flatten)]
         target: TargetClusterArgs,
     },
-    /// Make a broker the master of its group (failover or dledger); the operator need not run
+    /// Make a broker the master of its group (needs failover or dledger mode; works without the
+    /// operator)
     Promote {
-        /// The broker's pod, or the end of its name such as `broker-0-1`
+        /// Name of the broker's pod, or a suffix such as `broker-0-1`
         pod: String,
         #[command(flatten)]
         target: TargetClusterArgs,
-        /// If the master is gone, promote it although it may lack acknowledged messages
+        /// If the master is gone, promote this broker even if it may lack acknowledged messages
         #[arg(long)]
         accept_loss: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Give an empty volume to a slave or follower, or to a pod whose volume is out of reach
+    /// Replace the volume of a slave or follower, or an unreachable volume, with an empty one
     Rebuild {
-        /// The pod, or the end of its name such as `broker-0-1`
+        /// Name of the pod, or a suffix such as `broker-0-1`
         pod: String,
         #[command(flatten)]
         target: TargetClusterArgs,
-        /// Give up a volume that is out of reach although no master has its messages
+        /// Abandon an unreachable volume even if no master has a copy of its messages
         #[arg(long)]
         accept_loss: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Print where the log of a hibernated broker begins and ends, for `rocketctl store compare`
+    /// Print where a hibernated broker's commit log begins and ends, for `rocketctl store compare`
     InspectStore {
-        /// The broker's pod, or the end of its name such as `broker-0-0`
+        /// Name of the broker's pod, or a suffix such as `broker-0-0`
         pod: String,
         #[command(flatten)]
         target: TargetClusterArgs,
     },
-    /// Show the logs of all pods, or of one
+    /// Show the logs of all pods, or of one broker
     Logs {
-        /// Pod, or the end of its name such as `broker-0-1`
+        /// Name of a broker's pod, or a suffix such as `broker-0-1` (default: all pods)
         pod: Option<String>,
         /// Name of the RocketCluster (default: the only one in the namespace)
         #[arg(long)]
         cluster: Option<String>,
-        /// Continue to print new lines
+        /// Keep printing new lines as they are written
         #[arg(short = 'f', long)]
         follow: bool,
-        /// Show only the last lines of each pod
+        /// Number of recent lines to show for each pod
         #[arg(long, default_value_t = 200, value_name = "LINES")]
         tail: usize,
     },
-    /// Collect objects, events and logs in one file for a problem report; it contains no Secrets
+    /// Collect objects, events and logs in an archive for a problem report; Secrets are not
+    /// included
     Bundle {
         #[command(flatten)]
         target: TargetClusterArgs,
-        /// Namespace of the operator
+        /// Namespace in which the operator runs
         #[arg(long, default_value = "rocketcluster-system", value_name = "NAMESPACE")]
         operator: String,
     },
@@ -211,35 +212,13 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
             target,
             component,
             pod,
-        } => {
-            let name = kubectl.cluster_name(&target)?;
-            let restart = format!("{ANNOTATION_RESTART}=in-turn");
-            let of = match component {
-                Some(component) => {
-                    format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}={component}")
-                }
-                None => format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}!=console"),
-            };
-            match pod {
-                Some(pod) => {
-                    let pod = kubectl.pod(&name, &pod)?;
-                    kubectl.run(&["annotate", "pod", &pod, &restart, "--overwrite"])?;
-                }
-                None => {
-                    kubectl.run(&["annotate", "pods", "-l", &of, &restart, "--overwrite"])?;
-                }
-            }
-            say!(
-                "the operator restarts them one at a time; `kubectl rocket plan {name}` shows how far it is"
-            );
-            Ok(())
-        }
+        } => roll(&kubectl, &target, component.as_deref(), pod.as_deref()),
         KubectlPluginCommand::Pause(target) => {
             kubectl.set(&target, json!({"paused": true}), "is paused")
         }
         KubectlPluginCommand::Resume(target) => {
             let spec = json!({"paused": false, "hibernated": false});
-            kubectl.set(&target, spec, "is operated again")
+            kubectl.set(&target, spec, "is resumed")
         }
         KubectlPluginCommand::Hibernate(target) => {
             kubectl.set(&target, json!({"hibernated": true}), "is being hibernated")
@@ -262,24 +241,7 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
             confirm,
         } => {
             confirm.confirm_loss(accept_loss)?;
-            let name = kubectl.cluster_name(&target)?;
-            let component = if pod.contains("namesrv-") && !pod.contains("broker-") {
-                "namesrv"
-            } else {
-                "broker"
-            };
-            let pod = kubectl.pod_of(&name, component, &pod)?;
-            let value = if accept_loss {
-                REBUILD_ACCEPT_LOSS
-            } else {
-                "true"
-            };
-            let rebuild = format!("{ANNOTATION_REBUILD}={value}");
-            kubectl.run(&["annotate", "pod", &pod, &rebuild, "--overwrite"])?;
-            say!(
-                "{pod} gets an empty volume when all other copies are complete; `kubectl rocket status {name}` shows how far it is, or why it keeps its volume"
-            );
-            Ok(())
+            rebuild(&kubectl, &target, &pod, accept_loss)
         }
         KubectlPluginCommand::InspectStore { pod, target } => {
             inspect_store::run(&kubectl, &kubectl.cluster(&target)?, &pod)
@@ -289,34 +251,110 @@ pub(crate) fn run(cli: KubectlPluginCli) -> Result<()> {
             cluster,
             follow,
             tail,
-        } => {
-            let name = kubectl.cluster_name(&TargetClusterArgs { cluster })?;
-            let tail = format!("--tail={tail}");
-            let mut arguments = vec!["logs", "--all-containers", &tail];
-            if follow {
-                arguments.push("--follow");
-            }
-            let (found, of);
-            match &pod {
-                Some(pod) => {
-                    found = kubectl.pod(&name, pod)?;
-                    arguments.push(&found);
-                }
-                None => {
-                    of = format!("{LABEL_CLUSTER}={name}");
-                    arguments.extend(["--prefix", "--max-log-requests=1000", "-l", &of]);
-                }
-            }
-            let status = kubectl.command(&arguments).status();
-            let status = status.context("cannot run kubectl")?;
-            ensure!(status.success(), "kubectl logs ended with {status}");
-            Ok(())
-        }
+        } => show_logs(
+            &kubectl,
+            &TargetClusterArgs { cluster },
+            pod.as_deref(),
+            follow,
+            tail,
+        ),
         KubectlPluginCommand::Bundle { target, operator } => {
             let name = kubectl.cluster_name(&target)?;
             bundle::collect(&kubectl, &name, &operator)
         }
     }
+}
+
+/// Annotates the selected pods so that the operator restarts them one at a time.
+fn roll(
+    kubectl: &Kubectl,
+    target: &TargetClusterArgs,
+    component: Option<&str>,
+    pod_suffix: Option<&str>,
+) -> Result<()> {
+    let name = kubectl.cluster_name(target)?;
+    let annotation = format!("{ANNOTATION_RESTART}=in-turn");
+
+    if let Some(pod_suffix) = pod_suffix {
+        let pod = kubectl.pod(&name, pod_suffix)?;
+        kubectl.run(&["annotate", "pod", &pod, &annotation, "--overwrite"])?;
+    } else {
+        let selector = match component {
+            Some(component) => format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}={component}"),
+            None => format!("{LABEL_CLUSTER}={name},{LABEL_COMPONENT}!=console"),
+        };
+        kubectl.run(&[
+            "annotate",
+            "pods",
+            "-l",
+            &selector,
+            &annotation,
+            "--overwrite",
+        ])?;
+    }
+
+    say!(
+        "the operator restarts the pods one at a time; `kubectl rocket plan {name}` shows the progress"
+    );
+    Ok(())
+}
+
+/// Annotates a pod so that the operator replaces its volume with an empty one.
+fn rebuild(
+    kubectl: &Kubectl,
+    target: &TargetClusterArgs,
+    pod_suffix: &str,
+    accept_loss: bool,
+) -> Result<()> {
+    let name = kubectl.cluster_name(target)?;
+    let is_name_server = pod_suffix.contains("namesrv-") && !pod_suffix.contains("broker-");
+    let component = if is_name_server { "namesrv" } else { "broker" };
+    let pod = kubectl.pod_of(&name, component, pod_suffix)?;
+
+    let value = if accept_loss {
+        REBUILD_ACCEPT_LOSS
+    } else {
+        "true"
+    };
+    let annotation = format!("{ANNOTATION_REBUILD}={value}");
+    kubectl.run(&["annotate", "pod", &pod, &annotation, "--overwrite"])?;
+
+    say!(
+        "{pod} gets an empty volume once all other replicas are complete; `kubectl rocket status {name}` shows the progress, or why the pod keeps its volume"
+    );
+    Ok(())
+}
+
+/// Runs `kubectl logs` for one broker, or for all pods of the cluster.
+fn show_logs(
+    kubectl: &Kubectl,
+    target: &TargetClusterArgs,
+    pod_suffix: Option<&str>,
+    follow: bool,
+    tail: usize,
+) -> Result<()> {
+    let name = kubectl.cluster_name(target)?;
+    let pod = pod_suffix
+        .map(|suffix| kubectl.pod(&name, suffix))
+        .transpose()?;
+    let selector = format!("{LABEL_CLUSTER}={name}");
+    let tail_option = format!("--tail={tail}");
+
+    let mut arguments = vec!["logs", "--all-containers", &tail_option];
+    if follow {
+        arguments.push("--follow");
+    }
+    match &pod {
+        Some(pod) => arguments.push(pod),
+        None => arguments.extend(["--prefix", "--max-log-requests=1000", "-l", &selector]),
+    }
+
+    let status = kubectl
+        .command(&arguments)
+        .status()
+        .context("cannot run kubectl")?;
+    ensure!(status.success(), "kubectl logs ended with {status}");
+    Ok(())
 }
 
 impl Kubectl {
@@ -336,10 +374,12 @@ impl Kubectl {
         command
     }
 
-    /// The output of kubectl. Its error is that of kubectl.
+    /// Runs kubectl and returns its output. If kubectl fails, its error output becomes the error.
     fn run(&self, arguments: &[&str]) -> Result<String> {
-        let output = self.command(arguments).output();
-        let output = output.context("cannot run kubectl; is it installed?")?;
+        let output = self
+            .command(arguments)
+            .output()
+            .context("cannot run kubectl; is it installed?")?;
         if !output.status.success() {
             bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
         }
@@ -348,75 +388,82 @@ impl Kubectl {
 
     fn json(&self, arguments: &[&str]) -> Result<Value> {
         let text = self.run(&[arguments, &["-o", "json"]].concat())?;
-        serde_json::from_str(&text).context("the answer of kubectl")
+        serde_json::from_str(&text).context("cannot parse the output of kubectl")
     }
 
-    /// `None` if kubectl prints nothing.
+    /// Like [`Self::json`], but returns `None` if kubectl prints nothing.
     fn json_opt(&self, arguments: &[&str]) -> Result<Option<Value>> {
         let text = self.run(&[arguments, &["-o", "json"]].concat())?;
         if text.trim().is_empty() {
             return Ok(None);
         }
-        let object = serde_json::from_str(&text).context("the answer of kubectl")?;
+        let object = serde_json::from_str(&text).context("cannot parse the output of kubectl")?;
         Ok(Some(object))
     }
 
     fn clusters(&self) -> Result<Vec<RocketCluster>> {
         let mut list = self.json(&["get", "rocketclusters"])?;
-        serde_json::from_value(list["items"].take()).context("the RocketClusters")
+        serde_json::from_value(list["items"].take()).context("cannot parse the RocketClusters")
     }
 
     fn cluster(&self, target: &TargetClusterArgs) -> Result<RocketCluster> {
         let name = self.cluster_name(target)?;
         let cluster = self.json(&["get", "rocketcluster", &name])?;
-        serde_json::from_value(cluster).with_context(|| format!("the RocketCluster {name}"))
+        serde_json::from_value(cluster)
+            .with_context(|| format!("cannot parse the RocketCluster {name}"))
     }
 
     fn cluster_name(&self, target: &TargetClusterArgs) -> Result<String> {
         if let Some(name) = &target.cluster {
             return Ok(name.clone());
         }
-        let all = self.clusters()?.into_iter();
-        let mut names: Vec<String> = all.filter_map(|cluster| cluster.metadata.name).collect();
-        match (names.pop(), names.is_empty()) {
-            (Some(only), true) => Ok(only),
-            (None, _) => {
-                bail!("there is no RocketCluster in this namespace; -n selects another one")
-            }
-            (Some(last), false) => {
-                names.push(last);
-                bail!("name one of the RocketClusters {}", names.join(", "))
-            }
+
+        let names: Vec<String> = self
+            .clusters()?
+            .into_iter()
+            .filter_map(|cluster| cluster.metadata.name)
+            .collect();
+        match names.as_slice() {
+            [name] => Ok(name.clone()),
+            [] => bail!(
+                "there is no RocketCluster in this namespace; use -n to select another namespace"
+            ),
+            _ => bail!(
+                "this namespace has several RocketClusters; name one of {}",
+                names.join(", ")
+            ),
         }
     }
 
-    /// The full name of a broker's pod.
-    fn pod(&self, cluster: &str, wanted: &str) -> Result<String> {
-        self.pod_of(cluster, "broker", wanted)
+    /// Resolves the name of a broker's pod, or a suffix of it, to the full name.
+    fn pod(&self, cluster: &str, suffix: &str) -> Result<String> {
+        self.pod_of(cluster, "broker", suffix)
     }
 
-    /// A pod of a component by its name or the end of it.
-    fn pod_of(&self, cluster: &str, component: &str, wanted: &str) -> Result<String> {
-        let of = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}={component}");
-        let list = self.json(&["get", "pods", "-l", &of])?;
+    /// Resolves the name of a component's pod, or a suffix of it, to the full name.
+    fn pod_of(&self, cluster: &str, component: &str, suffix: &str) -> Result<String> {
+        let selector = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}={component}");
+        let list = self.json(&["get", "pods", "-l", &selector])?;
         let pods: Vec<&str> = list["items"]
             .as_array()
             .into_iter()
             .flatten()
             .filter_map(|pod| pod["metadata"]["name"].as_str())
             .collect();
-        find(&pods, wanted).map(str::to_owned).with_context(|| {
+
+        find(&pods, suffix).map(str::to_owned).with_context(|| {
             format!(
-                "{cluster} has no {component} {wanted}; there are {}",
+                "{cluster} has no {component} {suffix}; there are {}",
                 pods.join(", ")
             )
         })
     }
 
-    fn set(&self, target: &TargetClusterArgs, spec: Value, done: &str) -> Result<()> {
+    /// Merges `spec` into the cluster's spec, and prints the cluster's name followed by `outcome`.
+    fn set(&self, target: &TargetClusterArgs, spec: Value, outcome: &str) -> Result<()> {
         let name = self.cluster_name(target)?;
         self.patch(&name, &json!({"spec": spec}))?;
-        say!("{name} {done}");
+        say!("{name} {outcome}");
         Ok(())
     }
 
@@ -427,28 +474,32 @@ impl Kubectl {
         Ok(())
     }
 
-    fn fence(&self, target: &TargetClusterArgs, pod: &str, fenced: bool) -> Result<()> {
+    /// Adds a broker's pod to `spec.broker.fenced`, or removes it from that list.
+    fn fence(&self, target: &TargetClusterArgs, pod_suffix: &str, fenced: bool) -> Result<()> {
         let cluster = self.cluster(target)?;
         let name = cluster.metadata.name.clone().unwrap_or_default();
         let mut pods = cluster.spec.broker.fenced.clone();
-        // A fenced pod may be gone for the moment.
-        let known: Vec<&str> = pods.iter().map(String::as_str).collect();
-        let pod = match find(&known, pod) {
-            Some(known) => known.to_owned(),
-            None => self.pod(&name, pod)?,
+
+        // Search the list first, because a fenced pod may not exist at the moment.
+        let fenced_names: Vec<&str> = pods.iter().map(String::as_str).collect();
+        let pod = match find(&fenced_names, pod_suffix) {
+            Some(fenced_name) => fenced_name.to_owned(),
+            None => self.pod(&name, pod_suffix)?,
         };
         pods.retain(|other| *other != pod);
         if fenced {
             pods.push(pod.clone());
         }
-        // The version makes sure that nobody has changed the list meanwhile.
+
+        // The resource version makes the patch fail if the list was changed concurrently.
         let patch = json!({
             "metadata": {"resourceVersion": cluster.metadata.resource_version},
             "spec": {"broker": {"fenced": pods}},
         });
         self.patch(&name, &patch)?;
+
         if fenced {
-            say!("{pod} takes no new messages; `kubectl rocket undrain {pod}` ends this");
+            say!("{pod} takes no new messages until you run `kubectl rocket undrain {pod}`");
         } else {
             say!("{pod} takes new messages again");
         }
@@ -456,14 +507,15 @@ impl Kubectl {
     }
 }
 
-fn find<'a>(pods: &[&'a str], wanted: &str) -> Option<&'a str> {
-    let is_it = |pod: &&&str| {
-        **pod == wanted
+/// Finds the first pod whose name is `suffix` or ends with `-` and `suffix`.
+fn find<'a>(pods: &[&'a str], suffix: &str) -> Option<&'a str> {
+    let is_match = |pod: &&&str| {
+        **pod == suffix
             || pod
-                .strip_suffix(wanted)
+                .strip_suffix(suffix)
                 .is_some_and(|rest| rest.ends_with('-'))
     };
-    pods.iter().find(is_it).copied()
+    pods.iter().find(is_match).copied()
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `kubectl rocket promote`. It talks to the servers through `kubectl port-forward`, so it works
-//! while the operator is gone. It signs as the brokers do, so the user must be allowed to read the
-//! cluster's Secrets if it has users or TLS.
+//! without the operator. It uses the brokers' own credentials, so if the cluster has authentication
+//! or TLS, the user must be allowed to read its Secrets.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Stdio};
@@ -19,7 +19,7 @@ use super::Kubectl;
 use crate::admin::failover::{self, QueriedBrokerElectionStatus};
 use crate::client::block_on;
 
-/// A port of a pod at a local address, until this is dropped.
+/// Forwards a local address to a port of a pod until it is dropped.
 pub(super) struct ForwardedPort {
     kubectl: Child,
     pub(super) address: String,
@@ -39,7 +39,9 @@ impl ForwardedPort {
             kubectl: child.context("cannot run kubectl; is it installed?")?,
             address: String::new(),
         };
-        // The pipe stays open, because kubectl prints a line for each connection.
+
+        // The first line announces the local address. Keep the pipe open afterwards, because
+        // kubectl prints another line for each connection.
         let mut line = String::new();
         if let Some(output) = &mut forwarded.kubectl.stdout {
             BufReader::new(output).read_line(&mut line)?;
@@ -49,6 +51,8 @@ impl ForwardedPort {
             forwarded.address = address.to_owned();
             return Ok(forwarded);
         }
+
+        // kubectl did not announce an address, so report its error output.
         let _ = forwarded.kubectl.kill();
         if let Some(errors) = &mut forwarded.kubectl.stderr {
             errors.read_to_string(&mut line)?;
@@ -68,6 +72,7 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
     let pod = kubectl.pod(name, pod)?;
     let config = client_config(kubectl, name, &pod)?;
     let broker = ForwardedPort::open(kubectl, &pod, BROKER_PORT)?;
+
     block_on(async {
         let client = RemotingClient::new(config);
         let admin = AdminClient::new(client.clone(), "");
@@ -83,15 +88,20 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
                     .map(drop)
             }
             QueriedBrokerElectionStatus::DLedger(status) => {
-                let place = names::group_of(&pod).zip(names::member_ordinal(&status.leader_id));
+                let position = names::group_of(&pod).zip(names::member_ordinal(&status.leader_id));
                 let (group, ordinal) =
-                    place.with_context(|| failover::no_dledger_leader(&status.group))?;
-                let leader = names::broker_pod(name, group, ordinal);
-                let leader = ForwardedPort::open(kubectl, &leader, BROKER_PORT)?;
-                let to = Some(status.self_id.as_str());
-                failover::transfer_leadership(&admin, &leader.address, to, accept_loss, |_| {
-                    pod.clone()
-                })
+                    position.with_context(|| failover::no_dledger_leader(&status.group))?;
+                let leader_pod = names::broker_pod(name, group, ordinal);
+                let leader = ForwardedPort::open(kubectl, &leader_pod, BROKER_PORT)?;
+
+                let target_id = Some(status.self_id.as_str());
+                failover::transfer_leadership(
+                    &admin,
+                    &leader.address,
+                    target_id,
+                    accept_loss,
+                    |_| pod.clone(),
+                )
                 .await
                 .map(drop)
             }
@@ -99,13 +109,14 @@ pub(super) fn run(kubectl: &Kubectl, name: &str, pod: &str, accept_loss: bool) -
     })
 }
 
-/// The user and the certificate of the broker in this pod.
+/// Builds client settings with the credentials and certificate of the broker in this pod.
 pub(super) fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Result<ClientConfig> {
     let pod: Pod = serde_json::from_value(kubectl.json(&["get", "pod", pod])?)?;
     let spec = pod.spec.context("the pod has no spec")?;
     let mut config = ClientConfig::default();
-    if let Some(signs) = password_rotation_of(&spec) {
-        let secret = names::internal_secret(cluster, signs.with);
+
+    if let Some(rotation) = password_rotation_of(&spec) {
+        let secret = names::internal_secret(cluster, rotation.with);
         let [access_key, secret_key] =
             read_secret(kubectl, &secret, [security::USERNAME, security::PASSWORD])?;
         let user = Credentials {
@@ -115,13 +126,15 @@ pub(super) fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Resu
         };
         config.credentials = Some(user.into());
     }
+
     if let Some(tls) = tls_of(&spec) {
         let keys = [security::CERTIFICATE, security::PRIVATE_KEY];
         let [certificate, key] = read_secret(kubectl, &tls.secret, keys)?;
         config.tls = Some(TlsContext::from_pem(&ClientTlsPemBundle {
             certificate,
             key,
-            // Kubernetes has made sure which pod is at the other end.
+            // The server need not be verified, because Kubernetes forwards the port to exactly this
+            // pod.
             ca_certificate: None,
         })?);
     }
@@ -129,7 +142,7 @@ pub(super) fn client_config(kubectl: &Kubectl, cluster: &str, pod: &str) -> Resu
 }
 
 fn read_secret(kubectl: &Kubectl, name: &str, keys: [&str; 2]) -> Result<[String; 2]> {
-    // The parser's error could quote the content.
+    // Discard the parser's error, because it could quote the Secret's contents.
     let secret = serde_json::from_value::<Secret>(kubectl.json(&["get", "secret", name])?).ok();
     let secret = secret.with_context(|| format!("the Secret {name} cannot be read"))?;
     let data = secret.data.unwrap_or_default();
@@ -142,11 +155,13 @@ fn read_secret(kubectl: &Kubectl, name: &str, keys: [&str; 2]) -> Result<[String
     Ok([read(keys[0])?, read(keys[1])?])
 }
 
-/// Any name server will do, because it forwards to the controller's leader.
+/// Forwards a port to the first ready name server that can be reached. Any of them will do, because
+/// name servers pass requests on to the controller leader.
 fn forward_name_server(kubectl: &Kubectl, cluster: &str) -> Result<ForwardedPort> {
-    let of = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}=namesrv");
-    let mut list = kubectl.json(&["get", "pods", "-l", &of])?;
+    let selector = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}=namesrv");
+    let mut list = kubectl.json(&["get", "pods", "-l", &selector])?;
     let pods: Vec<Pod> = serde_json::from_value(list["items"].take())?;
+
     let is_ready = |pod: &&Pod| {
         let mut conditions = pod
             .status
@@ -154,6 +169,7 @@ fn forward_name_server(kubectl: &Kubectl, cluster: &str) -> Result<ForwardedPort
             .flat_map(|s| s.conditions.iter().flatten());
         conditions.any(|c| c.type_ == "Ready" && c.status == "True")
     };
+
     let mut forwarded = Err(anyhow::anyhow!("no name server of {cluster} is ready"));
     for name in pods
         .iter()

@@ -14,7 +14,7 @@ use crate::output::{TextTable, format_duration, print};
 
 pub(super) fn show(clusters: &[RocketCluster]) {
     if clusters.is_empty() {
-        say!("there is no RocketCluster in this namespace; -n selects another one");
+        say!("there is no RocketCluster in this namespace; use -n to select another namespace");
     }
     let now = jiff::Timestamp::now();
     for cluster in clusters {
@@ -36,67 +36,81 @@ fn title(cluster: &RocketCluster) -> String {
     format!("{}/{}", part(&meta.namespace), part(&meta.name))
 }
 
-/// The status, if the operator has looked at the cluster.
+/// The cluster's status, or `None` if no operator has reconciled the cluster yet.
 fn observed_status(cluster: &RocketCluster) -> Option<&RocketClusterStatus> {
     let status = cluster.status.as_ref();
     status.filter(|status| !status.conditions.is_empty())
 }
 
 fn unobserved_text(cluster: &RocketCluster) -> String {
-    format!("{}: no operator has looked at it yet\n", title(cluster))
+    format!("{}: no operator has processed it yet\n", title(cluster))
 }
 
 fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     let Some(status) = observed_status(cluster) else {
         return unobserved_text(cluster);
     };
+
     let mut out = format!("{} ({})", title(cluster), cluster.spec.mode);
     if let Some(ready) = condition(status, READY) {
-        let is_ready = if ready.status == "True" {
+        let readiness = if ready.status == "True" {
             "ready"
         } else {
             "not ready"
         };
-        out += &format!(": {is_ready}: {}", ready.message);
+        out += &format!(": {readiness}: {}", ready.message);
     }
     out.push('\n');
+
+    out += &condition_lines(status);
+    out += &address_lines(status);
+    out += &broker_table(status);
+    out.extend(status.broker_groups.iter().filter_map(election));
+    out += &waits(status, now);
+    out.push('\n');
+    out
+}
+
+/// One line for each notable condition, and for each override that is in effect.
+fn condition_lines(status: &RocketClusterStatus) -> String {
+    let mut out = String::new();
     for kind in [DEGRADED, PROGRESSING] {
-        if let Some(says) = condition(status, kind).filter(|c| c.status == "True") {
-            out += &format!("  {kind}: {}\n", says.message);
+        if let Some(active) = condition(status, kind).filter(|c| c.status == "True") {
+            out += &format!("  {kind}: {}\n", active.message);
         }
     }
     for kind in [AVAILABLE, SURVIVES_NODE_LOSS, SURVIVES_ZONE_LOSS] {
-        if let Some(says) = condition(status, kind) {
-            out += &format!("  {kind} is {}: {}\n", says.status, says.message);
+        if let Some(condition) = condition(status, kind) {
+            out += &format!("  {kind} is {}: {}\n", condition.status, condition.message);
         }
     }
-    for asked in &status.overrides {
-        out += &format!("  {asked}\n");
+
+    for description in &status.overrides {
+        out += &format!("  {description}\n");
     }
+    out
+}
+
+/// The addresses at which clients and browsers reach the cluster.
+fn address_lines(status: &RocketClusterStatus) -> String {
+    let mut out = String::new();
     if let Some(servers) = &status.name_servers {
-        out += &format!(
-            "  name servers for clients: {}\n",
-            [
-                Some(&servers.address),
-                servers.cluster_ip_address.as_ref(),
-                servers.http_address.as_ref()
-            ]
-            .into_iter()
-            .flatten()
-            .cloned()
-            .collect::<Vec<_>>()
-            .join("  ")
-        );
+        let mut addresses = vec![servers.address.as_str()];
+        addresses.extend(servers.cluster_ip_address.as_deref());
+        addresses.extend(servers.http_address.as_deref());
+        out += &format!("  name servers for clients: {}\n", addresses.join("  "));
     }
     if let Some(grpc) = &status.grpc {
-        out += &format!("  for clients that speak gRPC: {}\n", grpc.address);
+        out += &format!("  endpoint for gRPC clients: {}\n", grpc.address);
     }
+
     for listener in &status.listeners {
         let [servers, grpc] = [&listener.name_servers, &listener.grpc]
             .map(|address| address.as_deref().unwrap_or("no address yet"));
         let name = &listener.name;
         out += &format!("  listener {name}: name servers {servers}, gRPC {grpc}\n");
     }
+
     if let Some(console) = &status.console {
         let address = console
             .external_address
@@ -105,40 +119,44 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         let state = if console.ready { "" } else { " (not ready)" };
         out += &format!("  console: {address}{state}\n");
     }
+    out
+}
+
+/// The table of brokers, followed by the number of brokers that the status omits.
+fn broker_table(status: &RocketClusterStatus) -> String {
     let mut table = TextTable::new(["POD", "ROLE", "ADDRESS", "IN SYNC", "STATE"]);
     for broker in &status.brokers {
+        let role = match broker.role {
+            Some(BrokerStatusRole::Master) => "master",
+            Some(BrokerStatusRole::Slave) => "slave",
+            None => "",
+        };
+        let in_sync = match broker.in_sync {
+            Some(true) => "yes",
+            Some(false) => "no",
+            None => "",
+        };
         table.row([
             broker.pod.clone(),
-            match broker.role {
-                Some(BrokerStatusRole::Master) => "master",
-                Some(BrokerStatusRole::Slave) => "slave",
-                None => "",
-            }
-            .to_owned(),
+            role.to_owned(),
             broker.address.clone().unwrap_or_default(),
-            match broker.in_sync {
-                Some(true) => "yes",
-                Some(false) => "no",
-                None => "",
-            }
-            .to_owned(),
+            in_sync.to_owned(),
             state(broker).to_owned(),
         ]);
     }
-    out += &table.text();
+
+    let mut out = table.text();
     if let omitted @ 1.. = status.omitted_brokers() {
         out += &format!(
             "and {} that the status does not list\n",
             protocol::wording::plural(omitted, "broker")
         );
     }
-    out.extend(status.broker_groups.iter().filter_map(election));
-    out += &waits(status, now);
-    out.push('\n');
     out
 }
 
-/// A line about a group with failover.
+/// Describes the last election of a broker group in one line. Returns `None` if the group has had
+/// none.
 fn election(group: &BrokerGroupStatus) -> Option<String> {
     let epoch = group.epoch?;
     let last = group.last_election.as_ref()?;
@@ -160,6 +178,7 @@ fn state(broker: &BrokerStatus) -> &'static str {
     }
 }
 
+/// One line for each thing that the operator is waiting for, with the time spent waiting.
 fn waits(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
     status
         .waiting
@@ -167,45 +186,52 @@ fn waits(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
         .map(|wait| {
             let Time(since) = &wait.since;
             let seconds = u64::try_from(now.as_second() - since.as_second()).unwrap_or(0);
-            let since = format_duration(Duration::from_secs(seconds));
-            format!("waits for {since}: {}\n", wait.message)
+            let elapsed = format_duration(Duration::from_secs(seconds));
+            format!("waits for {elapsed}: {}\n", wait.message)
         })
         .collect()
 }
 
-/// What the operator does next, and why it waits.
+/// Describes what the operator does next, and why it is waiting.
 fn plan(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
     let Some(status) = observed_status(cluster) else {
         return unobserved_text(cluster);
     };
+
     let mut out = String::new();
     if status.observed_generation != cluster.metadata.generation {
-        out += "The operator has not looked at the last change yet.\n";
+        out += "The operator has not processed the last change yet.\n";
     }
-    let says = |kind: &str| condition(status, kind).map(|c| (c.status == "True", &c.message));
-    if let Some((_, message)) = says(PROGRESSING) {
+    let read_condition =
+        |kind: &str| condition(status, kind).map(|c| (c.status == "True", &c.message));
+    if let Some((_, message)) = read_condition(PROGRESSING) {
         out += &format!("now: {message}\n");
     }
-    let left: Vec<&str> = status
+
+    let outdated_pods: Vec<&str> = status
         .brokers
         .iter()
         .filter(|broker| !broker.up_to_date)
         .map(|broker| broker.pod.as_str())
         .collect();
-    if !left.is_empty() {
+    if !outdated_pods.is_empty() {
         let total = status.desired_brokers.unwrap_or(0) - status.up_to_date_brokers.unwrap_or(0);
-        let more = match usize::try_from(total)
+        let unlisted = usize::try_from(total)
             .unwrap_or(0)
-            .saturating_sub(left.len())
-        {
+            .saturating_sub(outdated_pods.len());
+        let more = match unlisted {
             0 => String::new(),
-            more => format!(" and {more} more"),
+            count => format!(" and {count} more"),
         };
-        out += &format!("to be restarted or created: {}{more}\n", left.join(", "));
+        out += &format!(
+            "to be restarted or created: {}{more}\n",
+            outdated_pods.join(", ")
+        );
     }
+
     out += &waits(status, now);
     for (kind, title) in [(UPDATE_PENDING, "later"), (DEGRADED, "needs you")] {
-        if let Some((true, message)) = says(kind) {
+        if let Some((true, message)) = read_condition(kind) {
             out += &format!("{title}: {message}\n");
         }
     }

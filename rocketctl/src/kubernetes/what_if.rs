@@ -1,7 +1,7 @@
-//! `kubectl rocket what-if`: what the loss of a node or a zone would do. It changes nothing.
+//! `kubectl rocket what-if`: predicts the effects of losing a node or a zone. It changes nothing.
 //!
-//! The placement comes from the status, and the topics from the masters, which are reached as in
-//! [`super::promote`].
+//! The placement of the pods comes from the cluster's status. The topics come from the masters,
+//! which are reached by port forwarding as in [`super::promote`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,10 +23,10 @@ use crate::client::block_on;
 use crate::output::{OutputFormat, TextTable, print};
 
 #[derive(Serialize)]
-struct PredictedFailureImpactReport {
+struct ImpactReport {
     #[serde(flatten)]
     prediction: LossPrediction,
-    /// `None` if a master could not be asked.
+    /// `None` if the topics could not be read from every broker group.
     topics: Option<AffectedTopics>,
 }
 
@@ -43,14 +43,16 @@ pub(super) fn run(
         "{} has more than the {MAX_BROKER_ROWS} brokers that its status can list; its conditions SurvivesNodeLoss and SurvivesZoneLoss cover all of them",
         cluster.name
     );
+
     let prediction = predict(&cluster, &status, lost);
     // A misspelt name must not look like good news.
     ensure!(
         !prediction.lost_pods.is_empty(),
-        "the status of {} has no pod in {lost}; it has: {}",
+        "the status of {} lists no pod in {lost}; its pods are in: {}",
         cluster.name,
         domains(&status).join(", ")
     );
+
     let topics = match read_topics(kubectl, &cluster.name, &status) {
         Ok(topics) => Some(prediction.affected_topics(&topics)),
         Err(error) => {
@@ -58,23 +60,26 @@ pub(super) fn run(
             None
         }
     };
-    let report = PredictedFailureImpactReport { prediction, topics };
+
+    let report = ImpactReport { prediction, topics };
     output.show(&report, || print(&text(&report, lost)))
 }
 
+/// The nodes and zones in which the cluster has pods, sorted and without duplicates.
 fn domains(status: &RocketClusterStatus) -> Vec<String> {
-    let all = placements(status).flat_map(|(_, place)| {
+    let domains = placements(status).flat_map(|(_, place)| {
         let node = place.node.clone().map(FailureDomain::Node);
         node.into_iter()
             .chain(place.zone.clone().map(FailureDomain::Zone))
     });
-    BTreeSet::from_iter(all)
+    BTreeSet::from_iter(domains)
         .iter()
         .map(ToString::to_string)
         .collect()
 }
 
-/// The topics of each group, by `brokerName`.
+/// Reads the topics of each broker group, preferably from its master. The result is keyed by
+/// `brokerName`, then by topic.
 fn read_topics(
     kubectl: &Kubectl,
     cluster: &str,
@@ -82,29 +87,36 @@ fn read_topics(
 ) -> Result<BTreeMap<String, BTreeMap<String, TopicSummary>>> {
     let mut topics = BTreeMap::new();
     for group in status.brokers.chunk_by(|a, b| a.name == b.name) {
-        let ready = group.iter().filter(|broker| broker.ready);
-        let broker = ready.max_by_key(|broker| broker.role == Some(BrokerStatusRole::Master));
-        let broker = broker.context("a group has no broker that is ready")?;
+        let broker = group
+            .iter()
+            .filter(|broker| broker.ready)
+            .max_by_key(|broker| broker.role == Some(BrokerStatusRole::Master))
+            .context("a group has no broker that is ready")?;
+
         let config = client_config(kubectl, cluster, &broker.pod)?;
         let port = ForwardedPort::open(kubectl, &broker.pod, BROKER_PORT)?;
         let table = block_on(async {
             let admin = AdminClient::new(RemotingClient::new(config), "");
             Ok(admin.user_topics(&port.address, None).await?)
         })?;
-        let rows = table.into_iter().flat_map(|table| table.topic_config_table);
-        let rows = rows.map(|(name, config)| (name, TopicSummary::from(&config)));
+
+        let rows = table
+            .into_iter()
+            .flat_map(|table| table.topic_config_table)
+            .map(|(name, config)| (name, TopicSummary::from(&config)));
         topics.insert(broker.name.clone(), rows.collect());
     }
     Ok(topics)
 }
 
-fn text(report: &PredictedFailureImpactReport, lost: &FailureDomain) -> String {
+fn text(report: &ImpactReport, lost: &FailureDomain) -> String {
     let prediction = &report.prediction;
     let mut out = format!("{lost} has {}\n", prediction.lost_pods.join(", "));
     out += &match prediction.name_servers {
-        0 => "no name server is left: clients that start find no broker\n".to_owned(),
+        0 => "no name server is left: newly started clients cannot find any broker\n".to_owned(),
         left => format!("name servers left: {left}\n"),
     };
+
     let mut table = TextTable::new(["GROUP", "SENDS", "CONSUMERS", "LOST WITH THE VOLUMES"]);
     let verb = |goes_on: bool| if goes_on { "go on" } else { "stop" };
     for group in &prediction.groups {
@@ -122,6 +134,7 @@ fn text(report: &PredictedFailureImpactReport, lost: &FailureDomain) -> String {
         table.row(row.map(str::to_owned));
     }
     out += &table.text();
+
     let Some(topics) = &report.topics else {
         return out;
     };
@@ -136,10 +149,10 @@ fn text(report: &PredictedFailureImpactReport, lost: &FailureDomain) -> String {
             &topics.unreadable,
         ),
     ] {
-        let names = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
+        let list = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
         out += &format!(
             "{title}: {}\n",
-            if names.is_empty() { "none" } else { &names }
+            if list.is_empty() { "none" } else { &list }
         );
     }
     out
@@ -153,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_prediction_in_words() {
-        let report = PredictedFailureImpactReport {
+        let report = ImpactReport {
             prediction: LossPrediction {
                 lost_pods: vec!["demo-broker-0-0".to_owned()],
                 name_servers: 2,

@@ -27,39 +27,41 @@ use crate::manifest::{self, ClusterManifest, ManifestFiles};
 use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
 use crate::state::{
     ConfiguredBrokerRole, LocalClusterDir, LocalClusterPhase, LocalClusterState,
-    LocalClustersRootDir, LocalPodPhase, LocalPodState, select,
+    LocalClustersRootDir, LocalPodPhase, LocalPodState, LocalSupervisorFileLock, select,
 };
 
-/// Interval in which the state file of another process is read.
+/// How often the supervisor's state file is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// After this time, the output says why a pod is still waiting. A first election is over sooner.
+/// After this time, the output explains why a pod is still waiting. It is longer than a first
+/// election takes.
 const EXPLAIN_WAIT_AFTER: Duration = Duration::from_secs(4);
-/// `down` gives up after this time plus the pods' own grace periods.
+/// How long `down` waits for the cluster to stop.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Args, Debug)]
 pub(crate) struct LocalClusterUpArgs {
-    /// YAML file, or - for standard input; may be repeated. Topics, consumer groups and users
-    /// without a RocketCluster are added to the running cluster that they name
+    /// YAML file, or - for standard input; may be repeated. If the files contain no RocketCluster,
+    /// their topics, consumer groups and users are added to the running cluster that they refer to
     #[arg(short = 'f', long = "file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Return when the cluster is ready; `rocketctl down` stops it
+    /// Run the cluster in the background and return once it is ready; stop it with `rocketctl down`
     #[arg(short = 'd', long)]
     detach: bool,
-    /// With --detach, or if the cluster runs already: wait at most this many seconds for the
-    /// cluster to be ready (default: 60), and for consumers to read everything on broker groups
-    /// that are removed (default: no limit)
+    /// Seconds to wait for the cluster to become ready (default: 60), and for consumers to drain
+    /// broker groups that are being removed (default: no limit). Applies with --detach, or if the
+    /// cluster is already running
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
-    /// Use one loopback address with different ports, as on systems that have only one
+    /// Run all pods on one loopback address with different ports, instead of giving each its own
+    /// address (automatic on systems that have only one)
     #[arg(long)]
     single_address: bool,
-    /// Also show the cluster in a browser, on this address (default: 127.0.0.1:8090), as
-    /// `console: {}` in the file does
+    /// Also serve the web console, like `console: {}` in the file, optionally on this address
+    /// (default: 127.0.0.1:8090)
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, require_equals = true,
         default_missing_value = "127.0.0.1:8090")]
     console: Option<SocketAddr>,
-    /// With --console: let its pages change the cluster
+    /// Allow the web console to change the cluster (needs --console)
     #[arg(long, requires = "console")]
     allow_changes: bool,
     /// Internal: run as the supervisor of a detached cluster
@@ -67,14 +69,14 @@ pub(crate) struct LocalClusterUpArgs {
     supervise: bool,
 }
 
-/// Limit for the cluster to be ready.
+/// The default time limit for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
 pub(crate) struct LocalClusterDownArgs {
     /// Cluster, as NAME or NAMESPACE/NAME (default: the only one)
     pub(crate) cluster: Option<String>,
-    /// Also delete its data, logs and addresses
+    /// Also delete the cluster's messages and other data, its logs and its assigned addresses
     #[arg(long)]
     delete_data: bool,
     #[command(flatten)]
@@ -92,12 +94,12 @@ pub(crate) struct LocalClusterStatusArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct LocalPodLogsArgs {
-    /// Pod, or the end of its name such as `broker-0-0` (default: all pods)
+    /// Name of a pod, or a suffix such as `broker-0-0` (default: all pods)
     pod: Option<String>,
-    /// Continue to print new lines
+    /// Keep printing new lines as they are written
     #[arg(short = 'f', long)]
     follow: bool,
-    /// Show only the last lines
+    /// Number of recent lines to show for each pod
     #[arg(long, default_value_t = 200, value_name = "LINES")]
     tail: usize,
     /// Cluster, as NAME or NAMESPACE/NAME (default: the only one)
@@ -105,91 +107,144 @@ pub(crate) struct LocalPodLogsArgs {
     pub(crate) cluster: Option<String>,
 }
 
+/// Starts the cluster that the files describe, or applies them to it if it is already running.
 pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Result<()> {
     let files = ManifestFiles::read(&args.files)?;
-    // The supervisor gets the complete manifest.
     let has_cluster = files.has_cluster();
+    // A detached supervisor is started with a manifest that is already complete.
     let text = if args.supervise {
         files.text
     } else {
         files.complete(root)?
     };
     let label = files.label.as_path();
-    let first = manifest::check(label, &text, None)?;
-    first.check_owners(label)?;
-    let directory = root.cluster(&first.cluster.namespace, &first.cluster.name);
+
+    // Check the manifest on its own first, to find out which cluster it describes.
+    let preliminary = manifest::check(label, &text, None)?;
+    preliminary.check_owners(label)?;
+    let directory = root.cluster(&preliminary.cluster.namespace, &preliminary.cluster.name);
+
+    // The transition rules also apply to a stopped cluster, because its data still exists.
     let old = manifest::last_applied(&directory.manifest())?;
-    // The rules about changes also apply to a stopped cluster, because its data still exists.
-    let before = old.as_ref().map(|manifest| &manifest.resource);
-    let manifest = manifest::check(label, &text, before).map_err(|refusal| {
+    let old_resource = old.as_ref().map(|manifest| &manifest.resource);
+    let manifest = manifest::check(label, &text, old_resource).map_err(|refusal| {
         anyhow!(
             "{refusal:#}\n{0} exists already. Delete it and its messages with `rocketctl down --delete-data {0}`, or give the new cluster another metadata.name",
             directory.title()
         )
     })?;
+
     if !args.supervise {
-        // Those of the running cluster are not about these files.
-        let known = old.as_ref().filter(|_| !has_cluster);
-        let is_new = |warning: &&String| known.is_none_or(|old| !old.warnings.contains(warning));
-        for warning in manifest.warnings.iter().filter(is_new) {
-            eprintln!("warning: {}: {warning}", label.display());
+        // Files that only add objects did not cause the running cluster's existing warnings.
+        let old_warnings: &[String] = match &old {
+            Some(old) if !has_cluster => &old.warnings,
+            _ => &[],
+        };
+        for warning in &manifest.warnings {
+            if !old_warnings.contains(warning) {
+                eprintln!("warning: {}: {warning}", label.display());
+            }
         }
     }
+
+    // If the lock is taken, a supervisor is already running this cluster.
     std::fs::create_dir_all(&directory.path)
         .with_context(|| format!("cannot create the directory {}", directory.path.display()))?;
-
     let Some(lock) = directory.lock()? else {
-        let had_console = old.as_ref().is_some_and(|old| old.console.is_some());
-        if args.console.is_some() || manifest.console.is_some() && !had_console {
-            eprintln!("warning: a running cluster gets no console: use `rocketctl console`");
-        }
-        let security = |manifest: &ClusterManifest| manifest.cluster.security.clone();
-        if had_console && old.as_ref().map(security) != Some(security(&manifest)) {
-            eprintln!(
-                "warning: the console still signs in as before: use `rocketctl console`, or `rocketctl down` and `up`"
-            );
-        }
+        warn_about_console_changes(args, &manifest, old.as_ref());
         return update(&directory, args, label, &text, &manifest, old.as_ref());
     };
-    let groups = &manifest.cluster.broker.desired_groups;
-    if let Some(had) = old.map(|old| old.cluster.broker)
-        && let Some(group) = had.desired_groups.difference(groups).last()
-    {
-        bail!(
-            "spec.broker.groups: {} is there, and this file does not have it. A group goes when consumers have read its messages, so the cluster must run: start it with the groups that it had, and then apply this file again",
-            had.name(*group)
+
+    if let Some(old) = &old {
+        reject_group_removal(old, &manifest)?;
+    }
+    // Bind the console's port now, so that nothing starts if it is in use.
+    let console = open_console(args, &manifest)?;
+
+    if args.detach {
+        // Release the port, because the background process binds it itself.
+        let console_address = console.map(|console| console.address());
+        // Report the user's mistakes here, before the program continues in the background.
+        prepare(root, &directory, &manifest, args.single_address)?;
+        directory.replace("cluster.yaml", text.as_bytes())?;
+        drop(lock);
+        return detach(root, &directory, args, console_address);
+    }
+
+    prepare(root, &directory, &manifest, args.single_address)?;
+    directory.replace("cluster.yaml", text.as_bytes())?;
+    run_supervisor(&directory, args, lock, manifest, console)
+}
+
+/// Warns about console settings that cannot take effect while the cluster is running.
+fn warn_about_console_changes(
+    args: &LocalClusterUpArgs,
+    new: &ClusterManifest,
+    old: Option<&ClusterManifest>,
+) {
+    let had_console = old.is_some_and(|old| old.console.is_some());
+    let adds_console = new.console.is_some() && !had_console;
+    if args.console.is_some() || adds_console {
+        eprintln!(
+            "warning: a console cannot be added to a running cluster: use `rocketctl console`"
         );
     }
-    // The port is free, or nothing starts.
+
+    let changes_security = old.is_some_and(|old| old.cluster.security != new.cluster.security);
+    if had_console && changes_security {
+        eprintln!(
+            "warning: the console still uses the old security settings: use `rocketctl console`, or restart with `rocketctl down` and `up`"
+        );
+    }
+}
+
+/// Fails if `new` removes a broker group from a stopped cluster, where consumers cannot drain it.
+fn reject_group_removal(old: &ClusterManifest, new: &ClusterManifest) -> Result<()> {
+    let old_brokers = &old.cluster.broker;
+    let new_groups = &new.cluster.broker.desired_groups;
+    if let Some(group) = old_brokers.desired_groups.difference(new_groups).last() {
+        bail!(
+            "spec.broker.groups: this file removes the group {}, but the cluster is stopped. A group is removed only after consumers have read its messages: start the cluster with its previous groups, then apply this file again",
+            old_brokers.name(*group)
+        );
+    }
+    Ok(())
+}
+
+/// Binds the console's port, if `--console` or the manifest asks for a console.
+fn open_console(
+    args: &LocalClusterUpArgs,
+    manifest: &ClusterManifest,
+) -> Result<Option<ConsoleServer>> {
     let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes
             || manifest.console.as_ref().is_some_and(|c| c.allow_changes),
         requires_sign_in: manifest.requires_sign_in(),
         ..console::ConsoleSettings::default()
     };
-    let mut console = match (args.console, &manifest.console) {
-        (Some(address), _) => Some(ConsoleServer::open(address, settings)?),
-        (None, Some(_)) => Some(ConsoleServer::open_any(settings)?),
-        (None, None) => None,
-    };
-    if args.detach {
-        // The background process opens the port itself.
-        let console = console.take().map(|console| console.address());
-        // All mistakes are reported here, before the program continues in the background.
-        prepare(root, &directory, &manifest, args.single_address)?;
-        directory.replace("cluster.yaml", text.as_bytes())?;
-        drop(lock);
-        return detach(root, &directory, args, console);
+    match (args.console, &manifest.console) {
+        (Some(address), _) => ConsoleServer::open(address, settings).map(Some),
+        (None, Some(_)) => ConsoleServer::open_any(settings).map(Some),
+        (None, None) => Ok(None),
     }
-    prepare(root, &directory, &manifest, args.single_address)?;
-    directory.replace("cluster.yaml", text.as_bytes())?;
+}
+
+/// Supervises the cluster in this process until it is stopped. The console starts serving once the
+/// cluster is running.
+fn run_supervisor(
+    directory: &LocalClusterDir,
+    args: &LocalClusterUpArgs,
+    lock: LocalSupervisorFileLock,
+    manifest: ClusterManifest,
+    mut console: Option<ConsoleServer>,
+) -> Result<()> {
     let supervisor = LocalClusterSupervisor::new(directory.clone(), lock)?;
-    let started = Instant::now();
-    let mut progress = LocalPodProgressPrinter::new(started, args.supervise);
+    let mut progress = ProgressPrinter::new(Instant::now(), args.supervise);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start threads")?;
+
     runtime.block_on(supervisor.run(manifest, |state| {
         progress.show(state);
         if state.phase == LocalClusterPhase::Running
@@ -199,8 +254,9 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &LocalClusterUpArgs) -> Resu
             eprintln!("warning: {e:#}");
         }
     }))?;
+
     if !args.supervise {
-        // That command may be what has stopped it.
+        // The wording must also fit if `down --delete-data` is what stopped the cluster.
         say!(
             "{} is stopped; its data stays in {} until `rocketctl down --delete-data`",
             directory.title(),
@@ -215,8 +271,8 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
     console.spawn(name_servers.join(";"))
 }
 
-/// The cluster is running already: gives the supervisor the changed file, or says that nothing has
-/// changed.
+/// Applies a manifest to a running cluster: stores it, signals the supervisor and waits until the
+/// cluster is ready. If the manifest is unchanged, it only reports that.
 fn update(
     directory: &LocalClusterDir,
     args: &LocalClusterUpArgs,
@@ -228,22 +284,25 @@ fn update(
     let title = directory.title();
     let state = directory
         .state()
-        .with_context(|| format!("{title} is just starting; try again"))?;
+        .with_context(|| format!("{title} is still starting; try again"))?;
     if state.phase == LocalClusterPhase::Stopping {
-        bail!("{title} is just stopping; try again");
+        bail!("{title} is still stopping; try again");
     }
+
     let addresses = directory
         .addresses()?
         .context("addresses.json is missing")?;
     supervisor::check(directory, new, &addresses)
         .with_context(|| format!("{} is refused, and nothing has changed", label.display()))?;
+
     let is_same = |old: &ClusterManifest| {
         old.resource == new.resource
             && old.topics_groups_and_users == new.topics_groups_and_users
             && old.secrets == new.secrets
     };
     if old.is_some_and(is_same) && state.phase == LocalClusterPhase::Running {
-        // The objects may be grouped differently now.
+        // Store the text anyway, because objects may have moved into or out of the RocketCluster's
+        // files.
         directory.replace("cluster.yaml", text.as_bytes())?;
         say!(
             "{title} is running already, and there are no changes in {} (`rocketctl status`)",
@@ -251,6 +310,7 @@ fn update(
         );
         return Ok(());
     }
+
     say!("{title} is running already; the changes are applied to it");
     directory.replace("cluster.yaml", text.as_bytes())?;
     signal(state.supervisor_pid, Signal::USR1).with_context(|| {
@@ -259,34 +319,45 @@ fn update(
             state.supervisor_pid
         )
     })?;
+
     wait_until_ready(directory, None, Some(&state), args.timeout)?;
     print_applied_objects(new, old);
     Ok(())
 }
 
-/// One line for each topic, consumer group and user that is new or has changed.
+/// Prints one line for each topic, consumer group and user that is new or has changed.
 fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
     let has_users = new.cluster.security.authentication.is_some();
-    let new = &new.topics_groups_and_users;
-    let old = old.map(|old| &old.topics_groups_and_users);
-    let users = if has_users { &new.users[..] } else { &[] };
-    for (noun, objects, before) in [
-        ("topic", &new.topics[..], old.map(|old| &old.topics)),
+    let new_objects = &new.topics_groups_and_users;
+    let old_objects = old.map(|old| &old.topics_groups_and_users);
+    let users = if has_users {
+        &new_objects.users[..]
+    } else {
+        &[]
+    };
+
+    for (noun, objects, previous) in [
+        (
+            "topic",
+            &new_objects.topics[..],
+            old_objects.map(|old| &old.topics),
+        ),
         (
             "consumer group",
-            &new.groups[..],
-            old.map(|old| &old.groups),
+            &new_objects.groups[..],
+            old_objects.map(|old| &old.groups),
         ),
-        ("user", users, old.map(|old| &old.users)),
+        ("user", users, old_objects.map(|old| &old.users)),
     ] {
         for object in objects {
-            if before.is_none_or(|before| !before.contains(object)) {
+            if previous.is_none_or(|previous| !previous.contains(object)) {
                 say!("saved the {noun} {}", object.name);
             }
         }
     }
 }
 
+/// Starts the supervisor as a background process, and waits until the cluster is ready.
 fn detach(
     root: &LocalClustersRootDir,
     directory: &LocalClusterDir,
@@ -299,8 +370,10 @@ fn detach(
         .append(true)
         .open(&log)
         .with_context(|| format!("cannot open {}", log.display()))?;
-    let mut command =
-        Command::new(std::env::current_exe().context("cannot find this program's own file")?);
+
+    let mut command = Command::new(
+        std::env::current_exe().context("cannot find the path of the rocketctl executable")?,
+    );
     command
         .arg("--data-dir")
         .arg(root.path())
@@ -314,16 +387,18 @@ fn detach(
     if args.allow_changes {
         command.arg("--allow-changes");
     }
-    // The state file of an earlier supervisor must not be taken for that of the new one.
+
+    // Remove the previous supervisor's state file, so that it is not mistaken for the new one's.
     let _ = std::fs::remove_file(directory.path.join("state.json"));
     let child = command
         .stdin(Stdio::null())
         .stdout(file.try_clone()?)
         .stderr(file)
-        // Ctrl-C in this terminal must not stop it.
+        // Ctrl-C in this terminal must not stop the supervisor.
         .process_group(0)
         .spawn()
         .context("cannot start the supervisor")?;
+
     wait_until_ready(directory, Some(child), None, args.timeout)?;
     if let Some(address) = console {
         say!("console: http://{address}/");
@@ -331,29 +406,36 @@ fn detach(
     Ok(())
 }
 
-/// Shows progress from the state file until every pod of `revision` is ready.
+/// Prints the progress from the state file until the cluster is ready.
+///
+/// `supervisor` is the supervisor process, if this call started it. `previous_state` is the state
+/// before an update; only later revisions are considered. `timeout` is in seconds.
 fn wait_until_ready(
     directory: &LocalClusterDir,
     mut supervisor: Option<Child>,
-    before: Option<&LocalClusterState>,
+    previous_state: Option<&LocalClusterState>,
     timeout: Option<u64>,
 ) -> Result<()> {
     let limit = timeout.map_or(READY_TIMEOUT, Duration::from_secs);
-    let mut waiting = None;
+    let mut waiting_for = None;
     let mut started = Instant::now();
-    let (mut progress, revision) = match before {
-        Some(state) => (LocalPodProgressPrinter::after(state), state.revision + 1),
-        None => (LocalPodProgressPrinter::new(started, false), 1),
+    let (mut progress, revision) = match previous_state {
+        Some(state) => (ProgressPrinter::after(state), state.revision + 1),
+        None => (ProgressPrinter::new(started, false), 1),
     };
     progress.detached = true;
-    let mut last = revision;
+
+    let mut latest_revision = revision;
     loop {
         let state = directory.state();
         if let Some(state) = state.filter(|s| s.revision >= revision) {
-            // Users and TLS need several steps, which restart all servers. Each may take this long.
-            if state.revision > last {
-                (last, started) = (state.revision, Instant::now());
+            // Changes to users and TLS take several steps, each of which restarts all servers. The
+            // time limit applies to each step.
+            if state.revision > latest_revision {
+                latest_revision = state.revision;
+                started = Instant::now();
             }
+
             if !state.problem.is_empty() {
                 bail!("{}", state.problem);
             }
@@ -361,15 +443,20 @@ fn wait_until_ready(
             if state.phase == LocalClusterPhase::Running {
                 return Ok(());
             }
+
+            // Without --timeout, draining a broker group may take any amount of time.
             match &state.scale_in {
                 Some(_) if timeout.is_none() => started = Instant::now(),
-                Some(why) if started.elapsed() > limit => {
-                    bail!("{why}. The removal goes on; apply the old file to keep the group")
+                Some(reason) if started.elapsed() > limit => {
+                    bail!(
+                        "{reason}. The removal continues in the background; apply the old file to keep the group"
+                    )
                 }
                 _ => {}
             }
-            waiting = state.waiting_for;
+            waiting_for = state.waiting_for;
         }
+
         if let Some(status) = supervisor
             .as_mut()
             .and_then(|c| c.try_wait().ok().flatten())
@@ -380,16 +467,19 @@ fn wait_until_ready(
             );
         }
         if supervisor.is_none() && !directory.is_running() {
-            bail!("{} was stopped meanwhile", directory.title());
+            bail!("{} was stopped before it became ready", directory.title());
         }
         if started.elapsed() > limit {
             bail!(
                 "{} is not ready after {}{}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
                 directory.title(),
                 format_duration(limit),
-                waiting.map(|why| format!(" ({why})")).unwrap_or_default()
+                waiting_for
+                    .map(|reason| format!(" ({reason})"))
+                    .unwrap_or_default()
             );
         }
+
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -403,55 +493,33 @@ fn signal(pid: u32, signal: Signal) -> Result<()> {
 }
 
 pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> Result<()> {
-    let alive: Vec<_> = root
+    let running_clusters: Vec<_> = root
         .clusters()?
         .into_iter()
         .filter(LocalClusterDir::is_running)
         .collect();
-    let directory = match select(alive, args.cluster.as_deref(), "running") {
+    let directory = match select(running_clusters, args.cluster.as_deref(), "running") {
         Ok(directory) => directory,
         // A stopped cluster can still be deleted.
         Err(_) if args.delete_data => select(root.clusters()?, args.cluster.as_deref(), "known")?,
         Err(e) => return Err(e),
     };
     let title = directory.title();
+
     if args.delete_data {
         let effect = format!("this deletes {title} with all its messages");
         args.confirm
             .confirm(MessageLossToConfirm::Deleted, &effect)?;
     }
+
     if directory.is_running() {
-        let state = directory
-            .state()
-            .with_context(|| format!("{title} is just starting; try again"))?;
-        signal(state.supervisor_pid, Signal::TERM).with_context(|| {
-            format!(
-                "cannot stop the supervisor of {title} (process {})",
-                state.supervisor_pid
-            )
-        })?;
-        let started = Instant::now();
-        let mut progress = LocalPodProgressPrinter::after(&state);
-        while directory.is_running() {
-            if let Some(state) = directory.state() {
-                progress.show(&state);
-            }
-            if started.elapsed() > DOWN_TIMEOUT {
-                bail!(
-                    "{title} does not stop (process {}); see `rocketctl status`",
-                    state.supervisor_pid
-                );
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        if let Some(state) = directory.state() {
-            progress.show(&state);
-        }
+        stop_cluster(&directory)?;
     }
+
     if args.delete_data {
-        // Nobody may start the cluster while it is being deleted.
+        // Hold the lock, so that the cluster cannot be started while it is being deleted.
         let Some(_lock) = directory.lock()? else {
-            bail!("{title} was started again meanwhile; nothing was deleted")
+            bail!("{title} was restarted in the meantime; nothing was deleted")
         };
         std::fs::remove_dir_all(&directory.path)
             .with_context(|| format!("cannot delete {}", directory.path.display()))?;
@@ -465,21 +533,49 @@ pub(crate) fn down(root: &LocalClustersRootDir, args: &LocalClusterDownArgs) -> 
     Ok(())
 }
 
+/// Tells the supervisor to stop, and prints the progress until it has exited.
+fn stop_cluster(directory: &LocalClusterDir) -> Result<()> {
+    let title = directory.title();
+    let initial_state = directory
+        .state()
+        .with_context(|| format!("{title} is still starting; try again"))?;
+    let pid = initial_state.supervisor_pid;
+    signal(pid, Signal::TERM)
+        .with_context(|| format!("cannot stop the supervisor of {title} (process {pid})"))?;
+
+    let started = Instant::now();
+    let mut progress = ProgressPrinter::after(&initial_state);
+    while directory.is_running() {
+        if let Some(state) = directory.state() {
+            progress.show(&state);
+        }
+        if started.elapsed() > DOWN_TIMEOUT {
+            bail!("{title} did not stop in time (process {pid}); see `rocketctl status`");
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+
+    // Show the changes since the last poll.
+    if let Some(state) = directory.state() {
+        progress.show(&state);
+    }
+    Ok(())
+}
+
 pub(crate) fn status(root: &LocalClustersRootDir, args: &LocalClusterStatusArgs) -> Result<()> {
     let mut directories = root.clusters()?;
     if args.cluster.is_some() {
         directories = vec![select(directories, args.cluster.as_deref(), "known")?];
     }
-    let found = block_on(async { Ok(join_all(directories.into_iter().map(load_status)).await) })?;
-    let json: Vec<serde_json::Value> = found
-        .iter()
-        .map(LocalClusterStatusReport::to_json)
-        .collect();
+
+    let reports = block_on(async { Ok(join_all(directories.into_iter().map(load_status)).await) })?;
+    let json: Vec<serde_json::Value> = reports.iter().map(StatusReport::to_json).collect();
+
     args.output.show(&json, || {
-        if found.is_empty() {
+        if reports.is_empty() {
             say!("no local cluster; start one with `rocketctl up -f FILE`");
         }
-        for cluster in &found {
+        for cluster in &reports {
             match &cluster.state {
                 Some(state) => show_status(cluster, state),
                 None => say!(
@@ -493,7 +589,7 @@ pub(crate) fn status(root: &LocalClustersRootDir, args: &LocalClusterStatusArgs)
 }
 
 /// A cluster and its current state.
-struct LocalClusterStatusReport {
+struct StatusReport {
     directory: LocalClusterDir,
     is_running: bool,
     /// `None` if the cluster is not running.
@@ -502,9 +598,9 @@ struct LocalClusterStatusReport {
     role_by_broker_address: BTreeMap<String, ReplicaRoleInfo>,
 }
 
-async fn load_status(directory: LocalClusterDir) -> LocalClusterStatusReport {
-    let alive = directory.is_running();
-    let state = directory.state().filter(|_| alive);
+async fn load_status(directory: LocalClusterDir) -> StatusReport {
+    let is_running = directory.is_running();
+    let state = if is_running { directory.state() } else { None };
     let roles = match &state {
         Some(state) => {
             let elected = state
@@ -516,33 +612,34 @@ async fn load_status(directory: LocalClusterDir) -> LocalClusterStatusReport {
         }
         None => BTreeMap::new(),
     };
-    LocalClusterStatusReport {
+
+    StatusReport {
         directory,
-        is_running: alive,
+        is_running,
         state,
         role_by_broker_address: roles,
     }
 }
 
-impl LocalClusterStatusReport {
-    /// The state as JSON: what the supervisor knows of the pods, with the reports of the brokers.
+impl StatusReport {
+    /// The supervisor's state as JSON, with each broker's reported role merged into its pod.
     fn to_json(&self) -> serde_json::Value {
         let mut state = serde_json::json!(self.state);
         for pod in state["pods"].as_array_mut().into_iter().flatten() {
-            let standing = pod["address"]
+            let role = pod["address"]
                 .as_str()
                 .and_then(|address| self.role_by_broker_address.get(address));
-            if let (Some(standing), Some(pod)) = (standing, pod.as_object_mut())
-                && let serde_json::Value::Object(more) = serde_json::json!(standing)
+            if let (Some(role), Some(pod)) = (role, pod.as_object_mut())
+                && let serde_json::Value::Object(role_fields) = serde_json::json!(role)
             {
-                pod.extend(more);
+                pod.extend(role_fields);
             }
         }
         serde_json::json!({"namespace": self.directory.namespace, "name": self.directory.name, "running": self.is_running, "data": self.directory.path, "state": state})
     }
 }
 
-fn show_status(cluster: &LocalClusterStatusReport, state: &LocalClusterState) {
+fn show_status(cluster: &StatusReport, state: &LocalClusterState) {
     say!(
         "{}: {} ({}/{} ready), name server {}, data in {}",
         cluster.directory.title(),
@@ -552,73 +649,83 @@ fn show_status(cluster: &LocalClusterStatusReport, state: &LocalClusterState) {
         state.name_servers.join(";"),
         cluster.directory.path.display()
     );
+
     let mut table = TextTable::new([
         "POD", "ADDRESS", "ROLE", "LAG", "STATUS", "RESTARTS", "PID", "AGE", "REASON",
     ]);
     for pod in &state.pods {
-        let age = jiff::Timestamp::now()
-            .as_millisecond()
-            .saturating_sub(pod.started_ms);
-        let age = if pod.started_ms == 0 {
-            String::new()
-        } else {
-            format_duration(Duration::from_millis(u64::try_from(age).unwrap_or(0)))
-        };
-        let standing = cluster.role_by_broker_address.get(&pod.address);
-        table.row([
-            pod.name.clone(),
-            pod.address.clone(),
-            standing
-                .map(|s| match s.term {
-                    Some(term) => format!("{} (term {term})", s.role),
-                    None => s.role.to_owned(),
-                })
-                .unwrap_or_default(),
-            standing
-                .and_then(|s| s.lag_bytes)
-                .map(|bytes| format!("{bytes} B"))
-                .unwrap_or_default(),
-            format!("{:?}", pod.phase),
-            pod.restarts.to_string(),
-            pod.pid.map(|p| p.to_string()).unwrap_or_default(),
-            age,
-            pod.message.clone(),
-        ]);
+        table.row(pod_row(
+            pod,
+            cluster.role_by_broker_address.get(&pod.address),
+        ));
     }
     table.print();
+
     let name_servers = state.name_servers.join(";");
     let failover = block_on(async { Ok(summary(&crate::client::admin(&name_servers)).await) });
     match failover {
         Ok(summary) => crate::output::print(&summary),
         Err(error) => eprintln!("warning: {error:#}"),
     }
-    for why in state.scale_in.iter().chain(&state.waiting_for) {
-        say!("{why}");
+    for reason in state.scale_in.iter().chain(&state.waiting_for) {
+        say!("{reason}");
     }
 }
 
-/// Prints what has happened to the pods since the last call, one line each.
-struct LocalPodProgressPrinter {
+/// A pod's row in the table of `rocketctl status`. `role` is what its broker reports.
+fn pod_row(pod: &LocalPodState, role: Option<&ReplicaRoleInfo>) -> [String; 9] {
+    let role_text = role.map(|info| match info.term {
+        Some(term) => format!("{} (term {term})", info.role),
+        None => info.role.to_owned(),
+    });
+    let lag = role
+        .and_then(|info| info.lag_bytes)
+        .map(|bytes| format!("{bytes} B"));
+
+    let age_ms = jiff::Timestamp::now()
+        .as_millisecond()
+        .saturating_sub(pod.started_ms);
+    let age = if pod.started_ms == 0 {
+        String::new()
+    } else {
+        format_duration(Duration::from_millis(u64::try_from(age_ms).unwrap_or(0)))
+    };
+
+    [
+        pod.name.clone(),
+        pod.address.clone(),
+        role_text.unwrap_or_default(),
+        lag.unwrap_or_default(),
+        format!("{:?}", pod.phase),
+        pod.restarts.to_string(),
+        pod.pid.map(|pid| pid.to_string()).unwrap_or_default(),
+        age,
+        pod.message.clone(),
+    ]
+}
+
+/// Prints one line for each change of a pod, and a summary when the cluster becomes ready.
+struct ProgressPrinter {
     started: Instant,
     silent: bool,
     /// The cluster runs in the background.
     detached: bool,
-    last_printed: BTreeMap<String, LocalPodStatusSummary>,
+    last_printed: BTreeMap<String, PrintedPodState>,
     last_summarized_revision: u64,
     last_printed_scale_in_reason: Option<String>,
-    /// Those that the user has seen.
+    /// The client settings that were last shown to the user.
     client_settings: Option<String>,
 }
 
 #[derive(Default)]
-struct LocalPodStatusSummary {
+struct PrintedPodState {
     phase: Option<LocalPodPhase>,
     revision: u64,
     restarts: u32,
     message: String,
 }
 
-impl LocalPodStatusSummary {
+impl PrintedPodState {
     fn of(pod: &LocalPodState) -> Self {
         Self {
             phase: Some(pod.phase),
@@ -629,7 +736,7 @@ impl LocalPodStatusSummary {
     }
 }
 
-impl LocalPodProgressPrinter {
+impl ProgressPrinter {
     fn new(started: Instant, silent: bool) -> Self {
         Self {
             started,
@@ -642,7 +749,7 @@ impl LocalPodProgressPrinter {
         }
     }
 
-    /// Begins with this state, so that only later changes are printed.
+    /// Creates a printer that reports only the changes after `state`.
     fn after(state: &LocalClusterState) -> Self {
         let mut progress = Self::new(Instant::now(), false);
         progress.detached = true;
@@ -653,7 +760,7 @@ impl LocalPodProgressPrinter {
         for pod in &state.pods {
             progress
                 .last_printed
-                .insert(pod.name.clone(), LocalPodStatusSummary::of(pod));
+                .insert(pod.name.clone(), PrintedPodState::of(pod));
         }
         progress
     }
@@ -662,63 +769,23 @@ impl LocalPodProgressPrinter {
         if self.silent {
             return;
         }
-        let width = state.pods.iter().map(|p| p.name.len()).max().unwrap_or(0);
+
+        let name_width = state.pods.iter().map(|p| p.name.len()).max().unwrap_or(0);
         for pod in &state.pods {
-            let seen = self.last_printed.entry(pod.name.clone()).or_default();
-            let line = |mark: &str, text: &str| {
-                tell!("  {mark} {:<width$}  {:<21}  {text}", pod.name, pod.address)
-            };
-            let again = seen.revision != pod.revision || seen.restarts != pod.restarts;
-            if pod.phase == LocalPodPhase::Ready
-                && (seen.phase != Some(LocalPodPhase::Ready) || again)
-            {
-                let took = pod
-                    .ready_after_ms
-                    .map(|ms| format!(" in {}", format_duration(Duration::from_millis(ms))))
-                    .unwrap_or_default();
-                let what = match pod.configured_role {
-                    None => "ready",
-                    Some(ConfiguredBrokerRole::Slave) => "registered as slave",
-                    Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => {
-                        "registered"
-                    }
-                };
-                line(&coloured("✓", Colour::Green), &format!("{what}{took}"));
-            }
-            if pod.phase == LocalPodPhase::BackOff
-                && (seen.phase != Some(LocalPodPhase::BackOff) || again)
-            {
-                line(
-                    &coloured("✗", Colour::Red),
-                    &format!("died: {}", pod.message),
-                );
-            }
-            if pod.phase == LocalPodPhase::Stopped
-                && seen.phase.is_some_and(|p| p != LocalPodPhase::Stopped)
-            {
-                line(&coloured("✓", Colour::Green), "stopped");
-            }
-            let waits = matches!(
-                pod.phase,
-                LocalPodPhase::Starting | LocalPodPhase::NotReady | LocalPodPhase::Pending
-            ) && !pod.message.is_empty();
-            if waits && self.started.elapsed() > EXPLAIN_WAIT_AFTER && seen.message != pod.message {
-                line(&coloured("…", Colour::Yellow), &pod.message);
-                seen.message.clone_from(&pod.message);
-            }
-            (seen.phase, seen.revision, seen.restarts) =
-                (Some(pod.phase), pod.revision, pod.restarts);
+            self.show_pod(pod, name_width);
         }
-        if let Some(why) = &state.scale_in
+
+        if let Some(reason) = &state.scale_in
             && self.last_printed_scale_in_reason != state.scale_in
         {
-            tell!("{why}");
+            tell!("{reason}");
         }
         self.last_printed_scale_in_reason
             .clone_from(&state.scale_in);
         if !state.problem.is_empty() {
             eprintln!("{}", state.problem);
         }
+
         if state.phase == LocalClusterPhase::Running
             && self.last_summarized_revision != state.revision
             && state.problem.is_empty()
@@ -726,24 +793,82 @@ impl LocalPodProgressPrinter {
             self.last_summarized_revision = state.revision;
             self.print_summary(state);
         }
+
         // Without this, progress would appear late when the output goes to a pipe.
         let _ = std::io::stdout().flush();
     }
 
-    /// After a change, the brokers and the settings of clients are shown only if these differ.
+    /// Prints a line if the pod has become ready, has crashed or stopped, or has a new reason to wait.
+    fn show_pod(&mut self, pod: &LocalPodState, name_width: usize) {
+        let printed = self.last_printed.entry(pod.name.clone()).or_default();
+        let line = |mark: &str, text: &str| {
+            tell!(
+                "  {mark} {:<name_width$}  {:<21}  {text}",
+                pod.name,
+                pod.address
+            )
+        };
+        let has_restarted = printed.revision != pod.revision || printed.restarts != pod.restarts;
+        let is_new_phase = printed.phase != Some(pod.phase);
+
+        if pod.phase == LocalPodPhase::Ready && (is_new_phase || has_restarted) {
+            let startup_time = pod
+                .ready_after_ms
+                .map(|ms| format!(" in {}", format_duration(Duration::from_millis(ms))))
+                .unwrap_or_default();
+            let event = match pod.configured_role {
+                None => "ready",
+                Some(ConfiguredBrokerRole::Slave) => "registered as slave",
+                Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => "registered",
+            };
+            line(
+                &coloured("✓", Colour::Green),
+                &format!("{event}{startup_time}"),
+            );
+        }
+
+        if pod.phase == LocalPodPhase::BackOff && (is_new_phase || has_restarted) {
+            line(
+                &coloured("✗", Colour::Red),
+                &format!("died: {}", pod.message),
+            );
+        }
+        if pod.phase == LocalPodPhase::Stopped && is_new_phase && printed.phase.is_some() {
+            line(&coloured("✓", Colour::Green), "stopped");
+        }
+
+        let is_waiting = matches!(
+            pod.phase,
+            LocalPodPhase::Starting | LocalPodPhase::NotReady | LocalPodPhase::Pending
+        );
+        let has_new_reason = !pod.message.is_empty() && printed.message != pod.message;
+        if is_waiting && has_new_reason && self.started.elapsed() > EXPLAIN_WAIT_AFTER {
+            line(&coloured("…", Colour::Yellow), &pod.message);
+            printed.message.clone_from(&pod.message);
+        }
+
+        printed.phase = Some(pod.phase);
+        printed.revision = pod.revision;
+        printed.restarts = pod.restarts;
+    }
+
+    /// Reports that the cluster is ready. The list of brokers and the client settings follow the
+    /// first time, and later only if the client settings have changed.
     fn print_summary(&mut self, state: &LocalClusterState) {
         let settings = client_settings(state);
-        let before = self.client_settings.replace(settings.clone());
-        match &before {
+        let previous_settings = self.client_settings.replace(settings.clone());
+        match &previous_settings {
             Some(_) => tell!("{} is ready", state.name),
             None => {
                 let took = format_duration(self.started.elapsed());
                 tell!("{} is ready after {took}", state.name);
             }
         }
-        if before.as_ref() == Some(&settings) {
+
+        if previous_settings.as_ref() == Some(&settings) {
             return;
         }
+
         tell!();
         if let Err(e) = cluster::print_list(&state.name_servers.join(";")) {
             eprintln!("the cluster cannot be listed: {e:#}");
@@ -768,17 +893,21 @@ fn client_settings(state: &LocalClusterState) -> String {
             "  Go       producer.WithNsResolver(primitive.NewPassthroughResolver([]string{{{quoted}}}))"
         ),
     ];
+
     let grpc = Vec::from_iter(state.pods.iter().filter_map(|pod| pod.grpc.as_deref()));
     if let Some(first) = grpc.first() {
-        let all = grpc.join(";");
+        let endpoints = grpc.join(";");
         lines.extend([
-            format!("  gRPC     Java: ClientConfiguration.newBuilder().setEndpoints(\"{all}\")"),
+            format!(
+                "  gRPC     Java: ClientConfiguration.newBuilder().setEndpoints(\"{endpoints}\")"
+            ),
             format!("           Go: &rmq.Config{{Endpoint: \"{first}\"}}"),
             format!("           Python: ClientConfiguration(\"{first}\", Credentials())"),
             format!("           Node: {{endpoints: \"{first}\"}}"),
         ]);
     }
     lines.push(format!("  mqadmin  mqadmin clusterList -n '{list}'"));
+
     if let Some((user, password)) = state.access.initial_user() {
         lines.push(format!(
             "  sign in  as {user}, with the password in {}",
@@ -787,89 +916,110 @@ fn client_settings(state: &LocalClusterState) -> String {
     }
     if let Some(authority) = state.access.ca_path() {
         lines.push(format!(
-            "  TLS      the servers' authority is {}",
+            "  TLS      the servers' CA certificate is {}",
             authority.display()
         ));
     }
+
     lines.push("  here     rocketctl send --topic hello --body world && rocketctl consume --topic hello --from-first --count 1".to_owned());
     lines.join("\n")
 }
 
 pub(crate) fn logs(root: &LocalClustersRootDir, args: &LocalPodLogsArgs) -> Result<()> {
     let directory = select(root.clusters()?, args.cluster.as_deref(), "known")?;
-    let mut files: Vec<PathBuf> = std::fs::read_dir(directory.logs())
-        .with_context(|| format!("cannot read {}", directory.logs().display()))?
-        .flatten()
-        .map(|e| e.path())
-        .filter(|p| p.extension().is_some_and(|e| e == "log"))
-        .collect();
-    files.sort();
-    let name = |path: &Path| {
-        path.file_stem()
-            .map(|s| s.to_string_lossy().into_owned())
-            .unwrap_or_default()
-    };
-    if let Some(pod) = &args.pod {
-        let all: Vec<String> = files.iter().map(|f| name(f)).collect();
-        files.retain(|f| is_called(&name(f), pod));
-        if files.is_empty() {
-            bail!(
-                "{} has no pod {pod}; there are {}",
-                directory.title(),
-                all.join(", ")
-            );
-        }
-    }
-    let several = files.len() > 1;
-    let mut followed = Vec::new();
-    for path in &files {
+    let paths = log_paths(&directory, args.pod.as_deref())?;
+
+    let mut open_logs = Vec::new();
+    for path in &paths {
         let mut file =
             File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
-        let prefix = if several {
-            format!("{}: ", name(path))
+        let prefix = if paths.len() > 1 {
+            format!("{}: ", log_name(path))
         } else {
             String::new()
         };
         let text = tail(&mut file, args.tail)?;
         print_lines(&prefix, &text);
-        followed.push((path.clone(), file, prefix));
+        open_logs.push((path, file, prefix));
     }
     if !args.follow {
         return Ok(());
     }
+
     loop {
-        for (path, file, prefix) in &mut followed {
-            let position = file.stream_position()?;
-            // The log was renamed and continues in a new file.
-            if std::fs::metadata(&*path).is_ok_and(|m| m.len() < position) {
-                *file = File::open(&*path)?;
-            }
-            let mut bytes = Vec::new();
-            file.read_to_end(&mut bytes)?;
-            // The end of an incomplete line will be printed with its rest.
-            let whole = bytes
-                .iter()
-                .rposition(|b| *b == b'\n')
-                .map_or(0, |at| at + 1);
-            file.seek_relative(-i64::try_from(bytes.len() - whole)?)?;
-            print_lines(prefix, &String::from_utf8_lossy(&bytes[..whole]));
+        for (path, file, prefix) in &mut open_logs {
+            print_new_lines(path, file, prefix)?;
         }
         std::io::stdout().flush()?;
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-/// The last lines of a file. Afterwards the file is at its end.
+/// The cluster's log files in alphabetical order: those of `pod`, or all of them.
+fn log_paths(directory: &LocalClusterDir, pod: Option<&str>) -> Result<Vec<PathBuf>> {
+    let mut paths: Vec<PathBuf> = std::fs::read_dir(directory.logs())
+        .with_context(|| format!("cannot read {}", directory.logs().display()))?
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+        .collect();
+    paths.sort();
+
+    if let Some(pod) = pod {
+        let names: Vec<String> = paths.iter().map(|path| log_name(path)).collect();
+        paths.retain(|path| is_called(&log_name(path), pod));
+        if paths.is_empty() {
+            bail!(
+                "{} has no pod {pod}; there are {}",
+                directory.title(),
+                names.join(", ")
+            );
+        }
+    }
+    Ok(paths)
+}
+
+/// The name of a log file without its extension, which identifies the pod.
+fn log_name(path: &Path) -> String {
+    path.file_stem()
+        .map(|stem| stem.to_string_lossy().into_owned())
+        .unwrap_or_default()
+}
+
+/// Prints the complete lines that were appended to a log since it was last read.
+fn print_new_lines(path: &Path, file: &mut File, prefix: &str) -> Result<()> {
+    // A file that is shorter than the read position means that the log was rotated.
+    let position = file.stream_position()?;
+    if std::fs::metadata(path).is_ok_and(|metadata| metadata.len() < position) {
+        *file = File::open(path)?;
+    }
+
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+
+    // Leave an incomplete last line for the next call.
+    let complete_len = bytes
+        .iter()
+        .rposition(|byte| *byte == b'\n')
+        .map_or(0, |index| index + 1);
+    file.seek_relative(-i64::try_from(bytes.len() - complete_len)?)?;
+    print_lines(prefix, &String::from_utf8_lossy(&bytes[..complete_len]));
+    Ok(())
+}
+
+/// Returns the last lines of a file, reading at most 512 bytes for each. Leaves the file positioned
+/// at its end.
 fn tail(file: &mut File, lines: usize) -> Result<String> {
     const LINE: u64 = 512;
     let length = file.metadata()?.len();
-    let from = length.saturating_sub(LINE.saturating_mul(lines as u64));
-    file.seek(SeekFrom::Start(from))?;
+    let start = length.saturating_sub(LINE.saturating_mul(lines as u64));
+    file.seek(SeekFrom::Start(start))?;
+
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes).into_owned();
-    let all: Vec<&str> = text.lines().collect();
-    Ok(all[all.len().saturating_sub(lines)..].join("\n"))
+    let read_lines: Vec<&str> = text.lines().collect();
+    Ok(read_lines[read_lines.len().saturating_sub(lines)..].join("\n"))
 }
 
 fn print_lines(prefix: &str, text: &str) {

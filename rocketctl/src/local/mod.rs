@@ -1,5 +1,5 @@
-//! The laptop runner: it computes the same objects as the operator, and starts local processes for
-//! them.
+//! The local cluster runner: it builds the same Kubernetes objects as the operator, and runs their
+//! pods as local processes.
 //!
 //! [`plan`] turns StatefulSets, ConfigMaps and Services into pods and a hosts file, without I/O.
 //! [`supervisor`] runs the operator's reconcile, and has one task for each pod ([`pod`]), which

@@ -27,14 +27,15 @@ use crate::state::network::{
 };
 use crate::state::secrets::{self, KubeSecretsByName};
 
-/// The default of Kubernetes.
+/// The default termination grace period of Kubernetes.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
-/// Locally a broker need not wait long for clients to change their routes before it stops.
+/// How long a stopping broker waits for clients to update their routes. A local cluster needs only
+/// a short wait.
 const LOCAL_DRAIN_MS: &str = "200";
-/// The key with the address from which a slave copies.
+/// The config key with the address from which a slave replicates.
 const MASTER: &str = "haMasterAddress";
 const NAME_SERVERS_VARIABLE: &str = "ROCKETMQ_NAMESRV_ADDR";
-/// Keys of a dledger group.
+/// The config key that makes a broker a member of a DLedger group.
 const ENABLE_ELECTION: &str = "enableDLegerCommitLog";
 const PEERS: &str = "dLegerPeers";
 
@@ -54,14 +55,15 @@ impl LocalPodProgramKind {
     }
 }
 
-/// One process with everything that it needs.
+/// Everything that is needed to run one pod as a local process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalPodSpec {
     pub(crate) name: String,
     pub(crate) program: LocalPodProgramKind,
     /// `None` for a name server.
     pub(crate) configured_role: Option<ConfiguredBrokerRole>,
-    /// Hash of its file in the ConfigMap. The process reports that of the file with local paths.
+    /// The hash of the pod's config file in the ConfigMap. It differs from the hash that the
+    /// process reports, because the local file has local paths.
     pub(crate) config_hash: Option<String>,
     pub(crate) args: Vec<String>,
     pub(crate) env: BTreeMap<String, String>,
@@ -75,32 +77,34 @@ pub(crate) struct LocalPodSpec {
     /// Address for gRPC clients.
     pub(crate) grpc: Option<SocketAddr>,
     pub(crate) termination_grace: Duration,
-    /// The members of its dledger group: `host:port` by id.
+    /// The members of the pod's DLedger group: `host:port` by member ID.
     pub(crate) dledger_peers: BTreeMap<String, String>,
-    /// Its certificates.
+    /// The pod's TLS settings and certificates.
     pub(crate) tls: Option<ValidatedTlsSpec>,
-    /// Whether its broker refuses requests without a user.
+    /// Whether the broker rejects unauthenticated requests.
     pub(crate) enforces_users: bool,
-    /// As whom its broker signs its requests.
+    /// The internal user with which the broker signs its requests.
     pub(crate) signing_user: Option<PasswordRotation>,
-    /// Runs to its end before the broker starts.
+    /// The process that restores a backup. It runs to completion before the broker starts.
     pub(crate) restore_init_container: Option<LocalHelperContainerSpec>,
-    /// Runs beside the broker.
+    /// The process that makes backups. It runs alongside the broker.
     pub(crate) backup_sidecar: Option<LocalHelperContainerSpec>,
 }
 
 impl LocalPodSpec {
-    /// Its list of name servers, if it cannot look them up by name.
+    /// The pod's name server addresses, if they are fixed at startup instead of being resolved by
+    /// name.
     pub(crate) fn fixed_name_servers(&self) -> Option<&String> {
         self.env.get(NAME_SERVERS_VARIABLE)
     }
 
-    /// Whether the running process can stay as it is. Dynamic keys and the members of a dledger
-    /// group are changed by requests.
+    /// Whether a process started with this spec can keep running as `other`. Dynamic keys and the
+    /// members of a DLedger group are changed at runtime, by requests.
     pub(crate) fn needs_no_restart(&self, other: &Self) -> bool {
         self.static_part() == other.static_part()
     }
 
+    /// A copy of this spec without the parts that can change without a restart.
     fn static_part(&self) -> Self {
         let mut pod = self.clone();
         pod.dledger_peers.clear();
@@ -134,13 +138,55 @@ struct LocalPodWithAddress<'a> {
     program: LocalPodProgramKind,
 }
 
-/// Makes the plan and gives new pods an address. `directory` is the cluster's directory.
+/// Plans the local processes for `objects`, and assigns addresses to new pods. `directory` is the
+/// cluster's data directory.
 pub(crate) fn plan(
     objects: &DesiredKubeObjects,
     secrets: &KubeSecretsByName,
     addresses: &mut LocalPodAddressAllocator,
     directory: &Path,
 ) -> Result<LocalClusterPlan> {
+    let all_pods = place_pods(objects, addresses)?;
+
+    let mut name_servers = Vec::new();
+    for pod in &all_pods {
+        if pod.program == LocalPodProgramKind::NameServer {
+            let port = port_named(
+                container(pod)?,
+                "remoting",
+                addresses,
+                pod.loopback_address_index,
+            )?;
+            name_servers.push(SocketAddr::new(pod.ip, port));
+        }
+    }
+
+    let pods = all_pods
+        .iter()
+        .map(|pod| {
+            make_pod(
+                pod,
+                &all_pods,
+                objects,
+                secrets,
+                addresses,
+                directory,
+                &name_servers,
+            )
+        })
+        .collect::<Result<_>>()?;
+    Ok(LocalClusterPlan {
+        pods,
+        hosts_file: hosts(&objects.services, &all_pods),
+        name_servers,
+    })
+}
+
+/// Expands the StatefulSets into pods and assigns an address to each. Name servers come first.
+fn place_pods<'a>(
+    objects: &'a DesiredKubeObjects,
+    addresses: &mut LocalPodAddressAllocator,
+) -> Result<Vec<LocalPodWithAddress<'a>>> {
     let mut placed = Vec::new();
     for stateful_set in &objects.stateful_sets {
         let name = name_of(&stateful_set.metadata.name)?;
@@ -154,11 +200,13 @@ pub(crate) fn plan(
             .as_ref()
             .and_then(|m| m.labels.clone())
             .unwrap_or_default();
-        let (program, first) = match labels.get(LABEL_COMPONENT).map(String::as_str) {
+
+        let (program, first_slot) = match labels.get(LABEL_COMPONENT).map(String::as_str) {
             Some("namesrv") => (LocalPodProgramKind::NameServer, FIRST_NAME_SERVER),
             Some("broker") => (LocalPodProgramKind::Broker, FIRST_BROKER),
             other => bail!("StatefulSet {name}: no program is known for component {other:?}"),
         };
+
         for ordinal in 0..spec.replicas.unwrap_or(1) {
             let pod = format!("{name}-{ordinal}");
             let mut labels = labels.clone();
@@ -167,7 +215,8 @@ pub(crate) fn plan(
                 "apps.kubernetes.io/pod-index".to_owned(),
                 ordinal.to_string(),
             );
-            let network_slot = addresses.assign_slot(&pod, first)?;
+
+            let network_slot = addresses.assign_slot(&pod, first_slot)?;
             placed.push(LocalPodWithAddress {
                 name: pod,
                 labels,
@@ -178,42 +227,9 @@ pub(crate) fn plan(
             });
         }
     }
+
     placed.sort_by_key(|p| p.program);
-    let mut name_servers = Vec::new();
-    for pod in placed
-        .iter()
-        .filter(|p| p.program == LocalPodProgramKind::NameServer)
-    {
-        name_servers.push(SocketAddr::new(
-            pod.ip,
-            port_named(
-                container(pod)?,
-                "remoting",
-                addresses,
-                pod.loopback_address_index,
-            )?
-            .0,
-        ));
-    }
-    let pods = placed
-        .iter()
-        .map(|p| {
-            make_pod(
-                p,
-                &placed,
-                objects,
-                secrets,
-                addresses,
-                directory,
-                &name_servers,
-            )
-        })
-        .collect::<Result<_>>()?;
-    Ok(LocalClusterPlan {
-        pods,
-        hosts_file: hosts(&objects.services, &placed),
-        name_servers,
-    })
+    Ok(placed)
 }
 
 fn name_of(name: &Option<String>) -> Result<&str> {
@@ -228,49 +244,52 @@ fn pod_spec<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a PodSpec> {
         .with_context(|| format!("{} has no pod template", pod.name))
 }
 
+/// The pod's server container. Fails if the pod has other containers than the operator's own
+/// restore and backup containers.
 fn container<'a>(pod: &LocalPodWithAddress<'a>) -> Result<&'a Container> {
     let spec = pod_spec(pod)?;
-    if spec
+    let has_custom_init_container = spec
         .init_containers
         .iter()
         .flatten()
-        .any(|c| !backup::is_ours(c, RESTORE))
-    {
+        .any(|c| !backup::is_ours(c, RESTORE));
+    if has_custom_init_container {
         bail!(
-            "{} has an init container, which exists only in Kubernetes",
+            "{} has an init container, which works only in Kubernetes",
             pod.name
         );
     }
+
     match spec.containers.as_slice() {
-        [one] => Ok(one),
-        [one, sidecar] if backup::is_ours(sidecar, BACKUP) => Ok(one),
-        many => bail!(
+        [server] => Ok(server),
+        [server, sidecar] if backup::is_ours(sidecar, BACKUP) => Ok(server),
+        containers => bail!(
             "{} has {} containers; a local process can replace only one",
             pod.name,
-            many.len()
+            containers.len()
         ),
     }
 }
 
-/// The port with this name: the local one, and the one in the container.
+/// The local port for the container port with this name. `slot` is the pod's
+/// `loopback_address_index`.
 fn port_named(
     container: &Container,
     name: &str,
     addresses: &LocalPodAddressAllocator,
-    place: u8,
-) -> Result<(u16, u16)> {
+    slot: u8,
+) -> Result<u16> {
     let ports = container.ports.as_deref().unwrap_or_default();
-    let found = ports
+    let (index, port) = ports
         .iter()
         .enumerate()
-        .find(|(_, p)| p.name.as_deref() == Some(name));
-    let (index, port) =
-        found.with_context(|| format!("container {} has no port {name}", container.name))?;
-    let standard = u16::try_from(port.container_port).context("a port is out of range")?;
-    Ok((addresses.port(place, index, standard), standard))
+        .find(|(_, p)| p.name.as_deref() == Some(name))
+        .with_context(|| format!("container {} has no port {name}", container.name))?;
+    let container_port = u16::try_from(port.container_port).context("a port is out of range")?;
+    Ok(addresses.port(slot, index, container_port))
 }
 
-/// The role according to a broker's file.
+/// The role that a broker's config file gives it.
 fn configured_role(config: &Properties) -> ConfiguredBrokerRole {
     let is_on = |key| config.get(key) == Some("true");
     if is_on(ENABLE_ELECTION) || is_on(ENABLE_CONTROLLER_MODE) {
@@ -282,36 +301,41 @@ fn configured_role(config: &Properties) -> ConfiguredBrokerRole {
     }
 }
 
-/// The local address for a `host:port` with the name of a pod.
+/// Translates a `host:port` whose host is the DNS name of a pod to that pod's local address.
 fn local_address(
     target: &str,
     placed: &[LocalPodWithAddress<'_>],
     addresses: &LocalPodAddressAllocator,
 ) -> Result<SocketAddr> {
-    let (host, port) = target.rsplit_once(':').context("no port")?;
+    let (host, port) = target.rsplit_once(':').context("the address has no port")?;
     let port: i32 = port.parse().context("its port is not a number")?;
+
     let name = host.split('.').next().unwrap_or_default();
     let pod = placed
         .iter()
         .find(|p| p.name == name)
         .context("there is no such pod")?;
+
     let ports = container(pod)?.ports.as_deref().unwrap_or_default();
     let index = ports
         .iter()
         .position(|p| p.container_port == port)
         .context("the pod has no such port")?;
-    let port = addresses.port(pod.loopback_address_index, index, u16::try_from(port)?);
-    Ok(SocketAddr::new(pod.ip, port))
+    let local_port = addresses.port(pod.loopback_address_index, index, u16::try_from(port)?);
+    Ok(SocketAddr::new(pod.ip, local_port))
 }
 
-/// The members of a dledger group by id, from `id-host:port` separated by `;`.
+/// Parses the members of a DLedger group, written as `id-host:port` separated by `;`, into a map
+/// from ID to address.
 fn members_of(peers: &str) -> Result<BTreeMap<String, String>> {
     peers
         .split(';')
         .map(str::trim)
         .filter(|peer| !peer.is_empty())
         .map(|peer| {
-            let (id, target) = peer.split_once('-').context("no id")?;
+            let (id, target) = peer
+                .split_once('-')
+                .context("a member has no id; expected id-host:port")?;
             Ok((id.to_owned(), target.to_owned()))
         })
         .collect()
@@ -325,7 +349,7 @@ fn peer_list(members: &BTreeMap<String, String>) -> String {
     Vec::from_iter(peers).join(";")
 }
 
-/// The members with local addresses.
+/// Like [`members_of`], but translates each member's address to its local address.
 fn local_members(
     peers: &str,
     placed: &[LocalPodWithAddress<'_>],
@@ -338,6 +362,7 @@ fn local_members(
     Ok(members)
 }
 
+/// Translates one Kubernetes pod into the spec of a local process.
 fn make_pod(
     pod: &LocalPodWithAddress<'_>,
     all_pods: &[LocalPodWithAddress<'_>],
@@ -349,128 +374,66 @@ fn make_pod(
 ) -> Result<LocalPodSpec> {
     let spec = pod_spec(pod)?;
     let container = container(pod)?;
-    let own = directory.join(&pod.name);
+    let is_broker = pod.program == LocalPodProgramKind::Broker;
+
+    // Replace the paths in the container by local paths.
     let mut env = environment(pod, container.env.as_deref().unwrap_or_default(), secrets);
     let mounts = mounts(pod, spec, container, secrets, directory)?;
-    let expand = |text: &str| expand(text, &env);
     let args: Vec<String> = container
         .args
         .iter()
         .flatten()
-        .map(|a| map_argument(&expand(a), &mounts))
+        .map(|argument| map_argument(&expand(argument, &env), &mounts))
         .collect();
-
-    let mut files = BTreeMap::new();
-    for volume in spec.volumes.iter().flatten() {
-        let Some(map) = &volume.config_map else {
-            continue;
-        };
-        let Some(found) = objects
-            .config_maps
-            .iter()
-            .find(|m| m.metadata.name.as_deref() == Some(map.name.as_str()))
-        else {
-            bail!(
-                "{}: ConfigMap {} is not part of this cluster; it cannot be mounted here",
-                pod.name,
-                map.name
-            );
-        };
-        for (key, text) in found.data.iter().flatten() {
-            // Each pod reads only its own file of the group.
-            if objects.config_of(&pod.name).is_none() || *key == format!("{}.conf", pod.name) {
-                files.insert(own.join(&volume.name).join(key), map_values(text, &mounts));
-            }
-        }
-    }
+    let files = config_map_files(pod, spec, objects, &mounts, directory)?;
     let directories = mounts.values().cloned().collect();
+
     let config = objects
         .config_of(&pod.name)
         .map(|text| Properties::parse(text.as_bytes()))
         .transpose()
         .with_context(|| format!("the configuration of {}", pod.name))?;
+    let config = config.as_ref();
 
-    let (http, _) = port_named(
-        container,
-        probe_port(container),
-        addresses,
-        pod.loopback_address_index,
-    )?;
-    let (remoting, _) = port_named(container, "remoting", addresses, pod.loopback_address_index)?;
-    let grpc = port_named(container, "grpc", addresses, pod.loopback_address_index)
-        .ok()
-        .map(|(port, _)| port);
-    env.insert("ROCKETMQ_BIND_ADDRESS".to_owned(), pod.ip.to_string());
-    env.insert(
-        "ROCKETMQ_HOSTS_FILE".to_owned(),
-        directory.join("hosts").display().to_string(),
-    );
-    if pod.program == LocalPodProgramKind::Broker {
-        env.insert(
-            "ROCKETMQ_SHUTDOWN_DRAIN_MS".to_owned(),
-            LOCAL_DRAIN_MS.to_owned(),
-        );
-    }
-    let value_of = |key: &str| config.as_ref().and_then(|c| c.get(key));
-    let peers = || format!("{PEERS} of {}", pod.name);
-    let mut dledger_peers = match value_of(PEERS) {
-        Some(text) => members_of(text).with_context(peers)?,
+    let slot = pod.loopback_address_index;
+    let http = port_named(container, probe_port(container), addresses, slot)?;
+    let remoting = port_named(container, "remoting", addresses, slot)?;
+    let grpc = port_named(container, "grpc", addresses, slot).ok();
+    add_local_env(&mut env, pod, directory);
+
+    let peers = config.and_then(|config| config.get(PEERS));
+    let peers_context = || format!("{PEERS} of {}", pod.name);
+    let mut dledger_peers = match peers {
+        Some(text) => members_of(text).with_context(peers_context)?,
         None => BTreeMap::new(),
     };
+
+    // When all pods share one address, each has its own ports. The hosts file cannot map a name to
+    // a port, so all settings that refer to other pods are overridden with local addresses.
     if matches!(
         addresses.network,
         LocalClusterLoopbackNetwork::Shared { .. }
     ) {
-        // A host name cannot contain a port, so on a single address the lists contain addresses.
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
-        if let Some(text) = value_of(CONTROLLER_PEERS) {
-            let peers = local_members(text, all_pods, addresses).context(CONTROLLER_PEERS)?;
-            env.insert(environment_name(CONTROLLER_PEERS), peer_list(&peers));
-        }
-        if let Some(text) = value_of(CONTROLLER_ADDRESSES) {
-            let local = |target| Ok(local_address(target, all_pods, addresses)?.to_string());
-            let list: Result<Vec<String>> = text.split(';').map(local).collect();
-            let list = list.context(CONTROLLER_ADDRESSES)?.join(";");
-            env.insert(environment_name(CONTROLLER_ADDRESSES), list);
-        }
-        if pod.program == LocalPodProgramKind::Broker {
-            // The VIP channel port is always two below the main port. Each pod's block of ports has
-            // room for that.
-            if let Ok((port, _)) =
-                port_named(container, "ha", addresses, pod.loopback_address_index)
-            {
-                env.insert(environment_name("haListenPort"), port.to_string());
-            }
-            if let Some(port) = env.get_mut(&environment_name("backupSidecarPort")) {
-                *port = backup::sidecar_port(addresses, pod)?.to_string();
-            }
-            if let Some(port) = grpc {
-                env.insert(environment_name("grpcServerPort"), port.to_string());
-            }
-            let mut list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
-            // Those of a cluster that moves in follow the name of our own.
-            let others = value_of("namesrvAddr")
-                .unwrap_or_default()
-                .split(';')
-                .skip(1);
-            list.extend(others.map(str::to_owned));
-            env.insert(NAME_SERVERS_VARIABLE.to_owned(), list.join(";"));
-            if let Some(master) = value_of(MASTER) {
-                let here = local_address(master, all_pods, addresses)
-                    .with_context(|| format!("{MASTER}: {master}"))?;
-                env.insert(environment_name(MASTER), here.to_string());
-            }
-            if let Some(text) = value_of(PEERS) {
-                dledger_peers = local_members(text, all_pods, addresses).with_context(peers)?;
+        override_controller_addresses(&mut env, config, all_pods, addresses)?;
+
+        if is_broker {
+            override_broker_ports(&mut env, pod, container, addresses)?;
+            override_broker_addresses(&mut env, config, all_pods, addresses, name_servers)?;
+            if let Some(text) = peers {
+                dledger_peers =
+                    local_members(text, all_pods, addresses).with_context(peers_context)?;
                 env.insert(environment_name(PEERS), peer_list(&dledger_peers));
             }
         }
     }
-    let configured_role = config
-        .as_ref()
-        .filter(|_| pod.program == LocalPodProgramKind::Broker)
-        .map(configured_role);
+
+    let configured_role = if is_broker {
+        config.map(configured_role)
+    } else {
+        None
+    };
     let containers = backup::LocalHelperContainerPlanner {
         pod,
         all_pods,
@@ -507,6 +470,142 @@ fn make_pod(
     })
 }
 
+/// The files of the pod's ConfigMap volumes, by local path. Paths in their values are made local
+/// too.
+fn config_map_files(
+    pod: &LocalPodWithAddress<'_>,
+    spec: &PodSpec,
+    objects: &DesiredKubeObjects,
+    mounts: &BTreeMap<String, PathBuf>,
+    directory: &Path,
+) -> Result<BTreeMap<PathBuf, String>> {
+    let pod_directory = directory.join(&pod.name);
+    let mut files = BTreeMap::new();
+
+    for volume in spec.volumes.iter().flatten() {
+        let Some(source) = &volume.config_map else {
+            continue;
+        };
+        let Some(config_map) = objects
+            .config_maps
+            .iter()
+            .find(|m| m.metadata.name.as_deref() == Some(source.name.as_str()))
+        else {
+            bail!(
+                "{}: ConfigMap {} is not part of this cluster; it cannot be mounted here",
+                pod.name,
+                source.name
+            );
+        };
+
+        for (key, text) in config_map.data.iter().flatten() {
+            // A group's ConfigMap has one file for each member, and a pod needs only its own.
+            if objects.config_of(&pod.name).is_none() || *key == format!("{}.conf", pod.name) {
+                let path = pod_directory.join(&volume.name).join(key);
+                files.insert(path, map_values(text, mounts));
+            }
+        }
+    }
+    Ok(files)
+}
+
+/// Adds the environment variables that a server needs only when it runs as a local process.
+fn add_local_env(
+    env: &mut BTreeMap<String, String>,
+    pod: &LocalPodWithAddress<'_>,
+    directory: &Path,
+) {
+    env.insert("ROCKETMQ_BIND_ADDRESS".to_owned(), pod.ip.to_string());
+    env.insert(
+        "ROCKETMQ_HOSTS_FILE".to_owned(),
+        directory.join("hosts").display().to_string(),
+    );
+    if pod.program == LocalPodProgramKind::Broker {
+        env.insert(
+            "ROCKETMQ_SHUTDOWN_DRAIN_MS".to_owned(),
+            LOCAL_DRAIN_MS.to_owned(),
+        );
+    }
+}
+
+/// Overrides the controllers' host names with local addresses, for pods that share one address.
+fn override_controller_addresses(
+    env: &mut BTreeMap<String, String>,
+    config: Option<&Properties>,
+    all_pods: &[LocalPodWithAddress<'_>],
+    addresses: &LocalPodAddressAllocator,
+) -> Result<()> {
+    if let Some(text) = config.and_then(|config| config.get(CONTROLLER_PEERS)) {
+        let peers = local_members(text, all_pods, addresses).context(CONTROLLER_PEERS)?;
+        env.insert(environment_name(CONTROLLER_PEERS), peer_list(&peers));
+    }
+
+    if let Some(text) = config.and_then(|config| config.get(CONTROLLER_ADDRESSES)) {
+        let controllers = text
+            .split(';')
+            .map(|target| Ok(local_address(target, all_pods, addresses)?.to_string()))
+            .collect::<Result<Vec<String>>>()
+            .context(CONTROLLER_ADDRESSES)?;
+        env.insert(
+            environment_name(CONTROLLER_ADDRESSES),
+            controllers.join(";"),
+        );
+    }
+    Ok(())
+}
+
+/// Overrides a broker's HA, sidecar and gRPC ports, for pods that share one address.
+///
+/// The VIP channel needs no override: its port is always two below the main port, and each pod's
+/// block of ports has room for it.
+fn override_broker_ports(
+    env: &mut BTreeMap<String, String>,
+    pod: &LocalPodWithAddress<'_>,
+    container: &Container,
+    addresses: &LocalPodAddressAllocator,
+) -> Result<()> {
+    let slot = pod.loopback_address_index;
+    if let Ok(port) = port_named(container, "ha", addresses, slot) {
+        env.insert(environment_name("haListenPort"), port.to_string());
+    }
+    if let Some(port) = env.get_mut(&environment_name("backupSidecarPort")) {
+        *port = backup::sidecar_port(addresses, pod)?.to_string();
+    }
+    if let Ok(port) = port_named(container, "grpc", addresses, slot) {
+        env.insert(environment_name("grpcServerPort"), port.to_string());
+    }
+    Ok(())
+}
+
+/// Overrides the addresses of a broker's name servers and master, for pods that share one address.
+fn override_broker_addresses(
+    env: &mut BTreeMap<String, String>,
+    config: Option<&Properties>,
+    all_pods: &[LocalPodWithAddress<'_>],
+    addresses: &LocalPodAddressAllocator,
+    name_servers: &[SocketAddr],
+) -> Result<()> {
+    let value_of = |key: &str| config.and_then(|config| config.get(key));
+
+    // The first entry of `namesrvAddr` stands for this cluster's name servers. Any further entries
+    // belong to a cluster that is being migrated into this one.
+    let external = value_of("namesrvAddr")
+        .unwrap_or_default()
+        .split(';')
+        .skip(1);
+    let mut list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
+    list.extend(external.map(str::to_owned));
+    env.insert(NAME_SERVERS_VARIABLE.to_owned(), list.join(";"));
+
+    if let Some(master) = value_of(MASTER) {
+        let address = local_address(master, all_pods, addresses)
+            .with_context(|| format!("{MASTER}: {master}"))?;
+        env.insert(environment_name(MASTER), address.to_string());
+    }
+    Ok(())
+}
+
+/// The name of the port that the container's readiness probe uses.
 fn probe_port(container: &Container) -> &str {
     let port = container
         .readiness_probe
@@ -519,9 +618,10 @@ fn probe_port(container: &Container) -> &str {
     }
 }
 
+/// Resolves a container's environment variables, including references to Secrets and pod fields.
 fn environment(
     pod: &LocalPodWithAddress<'_>,
-    wanted: &[EnvVar],
+    variables: &[EnvVar],
     secrets: &KubeSecretsByName,
 ) -> BTreeMap<String, String> {
     let namespace = pod
@@ -530,21 +630,23 @@ fn environment(
         .namespace
         .clone()
         .unwrap_or_default();
+
     let mut env = BTreeMap::new();
-    for variable in wanted {
-        let field = variable
-            .value_from
-            .as_ref()
-            .and_then(|f| f.field_ref.as_ref())
-            .map(|f| f.field_path.as_str());
-        let reference = variable
+    for variable in variables {
+        let secret_ref = variable
             .value_from
             .as_ref()
             .and_then(|from| from.secret_key_ref.as_ref());
-        if let Some(text) = reference.and_then(|key| secrets.get(&key.name)?.get(&key.key)) {
+        if let Some(text) = secret_ref.and_then(|key| secrets.get(&key.name)?.get(&key.key)) {
             env.insert(variable.name.clone(), text.clone());
             continue;
         }
+
+        let field = variable
+            .value_from
+            .as_ref()
+            .and_then(|source| source.field_ref.as_ref())
+            .map(|selector| selector.field_path.as_str());
         let value = match (field, &variable.value) {
             (Some("metadata.name"), _) => pod.name.clone(),
             (Some("metadata.namespace"), _) => namespace.clone(),
@@ -559,14 +661,16 @@ fn environment(
     env
 }
 
-/// Replaces `$(NAME)` by the variable's value, by the rule of Kubernetes: an unknown name is kept,
-/// and `$$` becomes `$`.
+/// Replaces `$(NAME)` with the variable's value, as Kubernetes does: an unknown name is kept, and
+/// `$$` becomes `$`.
 fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
     let mut out = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at..];
+
+    while let Some(position) = rest.find('$') {
+        out.push_str(&rest[..position]);
+        rest = &rest[position..];
+
         let reference = rest.strip_prefix("$(").and_then(|r| r.split_once(')'));
         if let Some(after) = rest.strip_prefix("$$") {
             out.push('$');
@@ -581,11 +685,13 @@ fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
             rest = &rest[1..];
         }
     }
+
     out.push_str(rest);
     out
 }
 
-/// Maps directories in the container to local directories. `directory` is that of the cluster.
+/// Maps each mount path of the container to a local directory. `directory` is the cluster's data
+/// directory.
 fn mounts(
     pod: &LocalPodWithAddress<'_>,
     spec: &PodSpec,
@@ -600,14 +706,17 @@ fn mounts(
         .flat_map(|s| s.volume_claim_templates.iter().flatten())
         .filter_map(|c| c.metadata.name.as_deref())
         .collect();
+
     let mut mounts = BTreeMap::new();
     for mount in container.volume_mounts.iter().flatten() {
         let volume = spec.volumes.iter().flatten().find(|v| v.name == mount.name);
-        let secret = volume.and_then(|volume| volume.secret.as_ref()?.secret_name.as_ref());
-        // Other Secrets are not in files.
-        let secret = secret.filter(|name| {
-            TLS_VOLUMES.contains(&mount.name.as_str()) && secrets.contains_key(*name)
-        });
+        // Only TLS Secrets exist as local files.
+        let secret = volume
+            .and_then(|volume| volume.secret.as_ref()?.secret_name.as_ref())
+            .filter(|name| {
+                TLS_VOLUMES.contains(&mount.name.as_str()) && secrets.contains_key(*name)
+            });
+
         let can_be_a_directory = secret.is_some() || volume.is_some_and(maps_to_dir);
         if !claims.contains(&mount.name.as_str()) && !can_be_a_directory {
             bail!(
@@ -616,8 +725,9 @@ fn mounts(
                 mount.name
             );
         }
+
         let mut target = match secret {
-            // All pods read the same files, and notice when one changes.
+            // All pods share the Secret's files, so they all notice when one changes.
             Some(name) => secrets::secret_dir(directory, name),
             None => directory.join(&pod.name).join(&mount.name),
         };
@@ -633,9 +743,9 @@ fn maps_to_dir(volume: &Volume) -> bool {
     volume.config_map.is_some() || volume.empty_dir.is_some()
 }
 
-/// The local path for a path in a mount; other texts are not changed.
+/// Translates a path inside a mount to its local path. Any other text is returned unchanged.
 fn map_path(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
-    // The longest matching mount, because a mount may be inside another one.
+    // In reverse order the longest matching mount comes first, which matters for nested mounts.
     for (mount, directory) in mounts.iter().rev() {
         if let Some(rest) = text.strip_prefix(mount.as_str()) {
             if rest.is_empty() {
@@ -649,7 +759,7 @@ fn map_path(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     text.to_owned()
 }
 
-/// The same for an argument of a program, which may be `-Dkey=path`.
+/// Like [`map_path`], for a command-line argument, which may have the form `-Dkey=path`.
 fn map_argument(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     match text.split_once('=') {
         Some((key, path)) if path.starts_with('/') => format!("{key}={}", map_path(path, mounts)),
@@ -657,7 +767,7 @@ fn map_argument(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     }
 }
 
-/// Changes paths in the values of a property file.
+/// Applies [`map_path`] to the values of a properties file.
 fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     let mut out = String::with_capacity(text.len());
     for line in text.lines() {
@@ -674,11 +784,12 @@ fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     out
 }
 
-/// Writes each Service's name with the addresses of the pods that it selects. Services have no
-/// address of their own here, and clients need none.
+/// Generates the hosts file, which maps each Service's name to the addresses of the pods that it
+/// selects. Local Services have no address of their own, and clients need none.
 fn hosts(services: &[Service], placed: &[LocalPodWithAddress<'_>]) -> String {
     let mut out =
         String::from("# Written by rocketctl up: it replaces the DNS of a Kubernetes cluster.\n");
+
     for service in services {
         let (Some(name), Some(spec)) = (&service.metadata.name, &service.spec) else {
             continue;
@@ -686,24 +797,28 @@ fn hosts(services: &[Service], placed: &[LocalPodWithAddress<'_>]) -> String {
         let Some(selector) = spec.selector.as_ref().filter(|s| !s.is_empty()) else {
             continue;
         };
+
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-        let forms = |host: &str| {
+        let dns_names = |host: &str| {
             format!(
                 "{host}.{namespace}.svc {host}.{namespace}.svc.cluster.local {host}.{namespace} {host}"
             )
         };
-        for pod in placed
+
+        let selected_pods = placed
             .iter()
-            .filter(|p| selector.iter().all(|(k, v)| p.labels.get(k) == Some(v)))
-        {
-            let _ = write!(out, "{} {}", pod.ip, forms(name));
-            let governs = pod
+            .filter(|p| selector.iter().all(|(k, v)| p.labels.get(k) == Some(v)));
+        for pod in selected_pods {
+            let _ = write!(out, "{} {}", pod.ip, dns_names(name));
+
+            // A StatefulSet's governing Service also gives each pod a name of its own.
+            let is_governing_service = pod
                 .stateful_set
                 .spec
                 .as_ref()
                 .is_some_and(|s| s.service_name.as_deref() == Some(name.as_str()));
-            if governs {
-                let _ = write!(out, " {}", forms(&format!("{}.{name}", pod.name)));
+            if is_governing_service {
+                let _ = write!(out, " {}", dns_names(&format!("{}.{name}", pod.name)));
             }
             out.push('\n');
         }
@@ -870,8 +985,8 @@ mod tests {
         for (wrong, why) in [
             ("n0-nobody:10911", "there is no such pod"),
             ("n0-nobody:x", "its port is not a number"),
-            ("n0-nobody", "no port"),
-            ("nobody", "no id"),
+            ("n0-nobody", "the address has no port"),
+            ("nobody", "a member has no id; expected id-host:port"),
         ] {
             let e = local_members(wrong, &[], &addresses).unwrap_err();
             assert_eq!(e.to_string(), why);

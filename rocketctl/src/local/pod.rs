@@ -1,5 +1,5 @@
-//! Runs one pod, as the kubelet does: starts its process, probes it, restarts it after a crash with
-//! growing pauses, and stops it.
+//! Runs one pod as the kubelet does: starts its process, probes it, restarts it after a crash with
+//! exponential backoff, and stops it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,19 +24,20 @@ use crate::state::{LocalPodPhase, SUPERVISED};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// A process that has run for this long is restarted without a long pause.
+/// The backoff is reset once a process has run for this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
-/// Interval of the first probes. It is short because a start takes only some tens of milliseconds.
+/// The probe interval right after a start. It is short because a start takes only tens of
+/// milliseconds.
 const PROBE_EAGER: Duration = Duration::from_millis(5);
 const EAGER_FOR: Duration = Duration::from_secs(2);
 const PROBE_STARTING: Duration = Duration::from_millis(250);
 const PROBE_READY: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A pod counts as not ready after this many failed probes in a row.
+/// A ready pod becomes not ready after this many consecutive failed probes.
 const FAILURE_THRESHOLD: u32 = 3;
-/// A larger log is renamed at the next start.
+/// A log that is larger than this many bytes is rotated at the next start.
 const MAX_LOG: u64 = 16 * 1024 * 1024;
-/// Size of the log's end in which the reason of a crash is searched.
+/// How many bytes at the end of the log are searched for the reason of a crash.
 const LOG_TAIL: u64 = 4 * 1024;
 
 #[derive(Clone, Debug)]
@@ -50,17 +51,20 @@ pub(crate) enum DesiredLocalPodState {
     Kill,
 }
 
+/// Keeps the pod in the state that `desired` asks for, until it is told to stop or the sender is
+/// dropped.
 pub(crate) async fn supervise(
     name: String,
     mut desired: watch::Receiver<DesiredLocalPodState>,
     status_store: Arc<LocalClusterStateStore>,
 ) {
-    let mut pause = INITIAL_BACKOFF;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let wanted = desired.borrow_and_update().clone();
-        let DesiredLocalPodState::Run { pod, revision } = wanted else {
+        let desired_state = desired.borrow_and_update().clone();
+        let DesiredLocalPodState::Run { pod, revision } = desired_state else {
             break;
         };
+
         let started = Instant::now();
         let launched = tokio::select! {
             biased;
@@ -72,51 +76,24 @@ pub(crate) async fn supervise(
                 continue;
             }
         };
+
         let reason = match launched {
-            Ok((mut child, mut sidecar)) => {
-                status_store.update(&name, |p| {
-                    p.phase = LocalPodPhase::Starting;
-                    p.live = false;
-                    p.message.clear();
-                    p.pid = child.id();
-                    p.started_ms = now_ms();
-                    p.ready_after_ms = None;
-                    p.revision = revision;
-                    p.configured_role = pod.configured_role;
-                    p.address = pod.address.to_string();
-                });
-                let crash = tokio::select! {
-                    ended = monitor(&mut child, &pod, revision, &mut desired, &status_store) => {
-                        ended.map(|status| describe(status, &pod.log))
-                    }
-                    Some(ended) = OptionFuture::from(sidecar.as_mut().map(Child::wait)) => {
-                        let how = describe(ended, &sidecar_log(&pod));
-                        Some(format!("its sidecar for backups: {how}"))
-                    }
-                };
-                if crash.is_none() {
-                    status_store.update(&name, |p| p.phase = LocalPodPhase::Stopping);
-                }
-                stop(&mut child, pod.termination_grace, &mut desired).await;
-                // A sidecar that is stopped makes a last backup, but only after an orderly end.
-                if let Some(sidecar) = sidecar.as_mut() {
-                    let grace = if crash.is_none() {
-                        pod.termination_grace
-                    } else {
-                        Duration::ZERO
-                    };
-                    stop(sidecar, grace, &mut desired).await;
-                }
+            Ok((server, sidecar)) => {
+                let crash =
+                    run_processes(server, sidecar, &pod, revision, &mut desired, &status_store)
+                        .await;
                 let Some(reason) = crash else {
-                    pause = INITIAL_BACKOFF;
+                    backoff = INITIAL_BACKOFF;
                     continue;
                 };
                 reason
             }
             Err(e) => format!("{e:#}"),
         };
+
+        // The process has crashed or failed to start: back off, then try again.
         if started.elapsed() > BACKOFF_RESET_AFTER {
-            pause = INITIAL_BACKOFF;
+            backoff = INITIAL_BACKOFF;
         }
         status_store.update(&name, |p| {
             p.phase = LocalPodPhase::BackOff;
@@ -125,21 +102,73 @@ pub(crate) async fn supervise(
             p.restarts += 1;
             p.revision = revision;
             p.message = format!(
-                "{reason}; starts again in {}",
-                crate::output::format_duration(pause)
+                "{reason}; restarting in {}",
+                crate::output::format_duration(backoff)
             );
         });
+
         tokio::select! {
-            () = sleep(pause) => pause = (pause * 2).min(MAX_BACKOFF),
+            () = sleep(backoff) => backoff = (backoff * 2).min(MAX_BACKOFF),
             changed = desired.changed() => if changed.is_err() { break },
         }
     }
+
     status_store.update(&name, |p| {
         p.phase = LocalPodPhase::Stopped;
         p.live = false;
         p.pid = None;
         p.message.clear();
     });
+}
+
+/// Monitors a started server and its sidecar until one of them exits or the desired state changes,
+/// then stops both. Returns a description of the crash, or `None` if the stop was requested.
+async fn run_processes(
+    mut server: Child,
+    mut sidecar: Option<Child>,
+    pod: &LocalPodSpec,
+    revision: u64,
+    desired: &mut watch::Receiver<DesiredLocalPodState>,
+    status_store: &LocalClusterStateStore,
+) -> Option<String> {
+    status_store.update(&pod.name, |p| {
+        p.phase = LocalPodPhase::Starting;
+        p.live = false;
+        p.message.clear();
+        p.pid = server.id();
+        p.started_ms = now_ms();
+        p.ready_after_ms = None;
+        p.revision = revision;
+        p.configured_role = pod.configured_role;
+        p.address = pod.address.to_string();
+    });
+
+    let crash = tokio::select! {
+        exit = monitor(&mut server, pod, revision, desired, status_store) => {
+            exit.map(|status| describe(status, &pod.log))
+        }
+        Some(status) = OptionFuture::from(sidecar.as_mut().map(Child::wait)) => {
+            let description = describe(status, &sidecar_log(pod));
+            Some(format!("its backup sidecar: {description}"))
+        }
+    };
+
+    if crash.is_none() {
+        status_store.update(&pod.name, |p| p.phase = LocalPodPhase::Stopping);
+    }
+    stop(&mut server, pod.termination_grace, desired).await;
+
+    // The sidecar makes a final backup when it is stopped. Give it time for that only after an
+    // orderly shutdown.
+    if let Some(sidecar) = sidecar.as_mut() {
+        let grace = if crash.is_none() {
+            pod.termination_grace
+        } else {
+            Duration::ZERO
+        };
+        stop(sidecar, grace, desired).await;
+    }
+    crash
 }
 
 fn now_ms() -> i64 {
@@ -150,17 +179,19 @@ fn now_ms() -> i64 {
         .unwrap_or(0)
 }
 
-/// Restores the store if the pod asks for that, and starts the server and its sidecar.
+/// Runs the restore init container if the pod has one, then starts the server and its sidecar.
 async fn start(pod: &LocalPodSpec) -> Result<(Child, Option<Child>)> {
     let run = |container: &LocalHelperContainerSpec, log: &Path| {
         create(&container.directories, &container.files)?;
         spawn(&container.args, &container.env, log)
     };
+
     create(&pod.directories, &pod.files)?;
     if let Some(restore) = &pod.restore_init_container {
         let status = run(restore, &pod.log)?.wait().await?;
         ensure!(status.success(), "{}", describe(Ok(status), &pod.log));
     }
+
     let args = [&[pod.program.command().to_owned()], &pod.args[..]].concat();
     let server = spawn(&args, &pod.env, &pod.log)?;
     let sidecar = pod
@@ -186,19 +217,21 @@ fn create(directories: &[PathBuf], files: &BTreeMap<PathBuf, String>) -> Result<
     Ok(())
 }
 
-/// Starts this program with other arguments.
+/// Starts this executable as a child process with `args`, appending its output to `log`.
 fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<Child> {
     if fs::metadata(log).is_ok_and(|m| m.len() > MAX_LOG) {
         fs::rename(log, log.with_extension("log.1"))
-            .with_context(|| format!("cannot put {} aside", log.display()))?;
+            .with_context(|| format!("cannot rotate {}", log.display()))?;
     }
-    let log = File::options()
+    let log_file = File::options()
         .create(true)
         .append(true)
         .open(log)
         .with_context(|| format!("cannot open {}", log.display()))?;
-    let mut command =
-        Command::new(std::env::current_exe().context("cannot find this program's own file")?);
+
+    let mut command = Command::new(
+        std::env::current_exe().context("cannot find the path of the rocketctl executable")?,
+    );
     // Settings in the user's shell must not reach the pods.
     let inherited = std::env::vars_os().filter(|(key, _)| {
         let key = key.to_string_lossy();
@@ -206,6 +239,7 @@ fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<
             && key != "NAMESRV_ADDR"
             && !config::system_properties::VARIABLES.contains(&&*key)
     });
+
     command
         .args(args)
         .env_clear()
@@ -213,15 +247,16 @@ fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<
         .envs(env)
         .env(SUPERVISED, std::process::id().to_string())
         .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
+        .stdout(log_file.try_clone()?)
+        .stderr(log_file)
         // Ctrl-C must reach only the supervisor, which stops the pods in order.
         .process_group(0)
         .kill_on_drop(true);
     command.spawn().context("cannot start a process")
 }
 
-/// Probes until the process ends (returns its status) or must be changed (`None`).
+/// Probes the process until it exits or the desired state changes. Returns the exit status in the
+/// first case, and `None` in the second.
 async fn monitor(
     child: &mut Child,
     pod: &LocalPodSpec,
@@ -230,81 +265,101 @@ async fn monitor(
     status_store: &LocalClusterStateStore,
 ) -> Option<io::Result<ExitStatus>> {
     let started = Instant::now();
-    let probing = async {
-        let mut live = false;
-        let mut ready = false;
-        let mut failures = 0;
-        loop {
-            if !live {
-                live = probe(pod.health_probe_address, "/livez").await.is_ok();
-                if live {
-                    status_store.update(&pod.name, |p| p.live = true);
-                }
-            }
-            if live {
-                match probe(pod.health_probe_address, "/readyz").await {
-                    Ok(()) => {
-                        failures = 0;
-                        if !ready {
-                            ready = true;
-                            let took = started.elapsed();
-                            status_store.update(&pod.name, |p| {
-                                p.phase = LocalPodPhase::Ready;
-                                p.message.clear();
-                                p.ready_after_ms.get_or_insert(
-                                    u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
-                                );
-                            });
-                        }
-                    }
-                    Err(error) => {
-                        failures += 1;
-                        if !ready || failures >= FAILURE_THRESHOLD {
-                            ready = false;
-                            status_store.update(&pod.name, |p| {
-                                p.phase = match p.ready_after_ms {
-                                    Some(_) => LocalPodPhase::NotReady,
-                                    None => LocalPodPhase::Starting,
-                                };
-                                p.message = match error {
-                                    HttpError::Status { body, .. } => body,
-                                    error => format!("it {error}"),
-                                };
-                            });
-                        }
-                    }
-                }
-            }
-            sleep(
-                match (ready && failures == 0, started.elapsed() < EAGER_FOR) {
-                    (true, _) => PROBE_READY,
-                    (false, true) => PROBE_EAGER,
-                    (false, false) => PROBE_STARTING,
-                },
-            )
-            .await;
-        }
-    };
     tokio::select! {
         status = child.wait() => Some(status),
         () = wait_for_desired_change(revision, desired) => None,
-        () = probing => None,
+        () = probe_forever(pod, started, status_store) => None,
     }
 }
 
-/// Waits until this process is no longer wanted as it is.
+/// Probes `/livez` until it succeeds once and `/readyz` from then on, and publishes the results.
+/// Never returns.
+async fn probe_forever(
+    pod: &LocalPodSpec,
+    started: Instant,
+    status_store: &LocalClusterStateStore,
+) {
+    let mut is_live = false;
+    let mut is_ready = false;
+    let mut failures = 0;
+
+    loop {
+        if !is_live {
+            is_live = probe(pod.health_probe_address, "/livez").await.is_ok();
+            if is_live {
+                status_store.update(&pod.name, |p| p.live = true);
+            }
+        }
+
+        if is_live {
+            match probe(pod.health_probe_address, "/readyz").await {
+                Ok(()) => {
+                    failures = 0;
+                    if !is_ready {
+                        is_ready = true;
+                        mark_ready(&pod.name, started.elapsed(), status_store);
+                    }
+                }
+                Err(error) => {
+                    failures += 1;
+                    if !is_ready || failures >= FAILURE_THRESHOLD {
+                        is_ready = false;
+                        mark_not_ready(&pod.name, error, status_store);
+                    }
+                }
+            }
+        }
+
+        let interval = if is_ready && failures == 0 {
+            PROBE_READY
+        } else if started.elapsed() < EAGER_FOR {
+            PROBE_EAGER
+        } else {
+            PROBE_STARTING
+        };
+        sleep(interval).await;
+    }
+}
+
+fn mark_ready(name: &str, since_start: Duration, status_store: &LocalClusterStateStore) {
+    status_store.update(name, |p| {
+        p.phase = LocalPodPhase::Ready;
+        p.message.clear();
+        p.ready_after_ms
+            .get_or_insert(u64::try_from(since_start.as_millis()).unwrap_or(u64::MAX));
+    });
+}
+
+/// Records a failed readiness probe. A pod that has never been ready is still starting.
+fn mark_not_ready(name: &str, error: HttpError, status_store: &LocalClusterStateStore) {
+    status_store.update(name, |p| {
+        p.phase = match p.ready_after_ms {
+            Some(_) => LocalPodPhase::NotReady,
+            None => LocalPodPhase::Starting,
+        };
+        p.message = match error {
+            HttpError::Status { body, .. } => body,
+            error => format!("it {error}"),
+        };
+    });
+}
+
+/// Waits until the desired state is anything other than running `running_revision`, or the sender
+/// is dropped.
 async fn wait_for_desired_change(
-    running: u64,
+    running_revision: u64,
     desired: &mut watch::Receiver<DesiredLocalPodState>,
 ) {
     while desired.changed().await.is_ok() {
         match &*desired.borrow_and_update() {
-            DesiredLocalPodState::Run { revision, .. } if *revision == running => {}
+            DesiredLocalPodState::Run { revision, .. } if *revision == running_revision => {}
             _ => return,
         }
     }
 }
 
+/// Sends SIGTERM to the process, and kills it once `grace` has expired or the desired state becomes
+/// [`DesiredLocalPodState::Kill`].
 async fn stop(
     child: &mut Child,
     grace: Duration,
@@ -315,8 +370,9 @@ async fn stop(
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
     let is_signalled = pid.is_some_and(|pid| kill_process(pid, Signal::TERM).is_ok());
+
     if is_signalled {
-        let impatient = async {
+        let kill_requested = async {
             while !matches!(*desired.borrow_and_update(), DesiredLocalPodState::Kill) {
                 if desired.changed().await.is_err() {
                     return;
@@ -325,10 +381,11 @@ async fn stop(
         };
         tokio::select! {
             ended = timeout(grace, child.wait()) => if ended.is_ok() { return },
-            () = impatient => {}
+            () = kill_requested => {}
         }
     }
-    // The process has ended already, or it ignores the signal.
+
+    // The process has already exited, or it has not reacted to SIGTERM in time.
     let _ = child.kill().await;
 }
 
@@ -337,21 +394,21 @@ async fn probe(address: SocketAddr, path: &str) -> Result<(), HttpError> {
     Ok(())
 }
 
-/// How the process ended, with its last output.
+/// Describes how a process exited. After a failure, this includes the last line of its log.
 fn describe(status: io::Result<ExitStatus>, log: &Path) -> String {
     use std::os::unix::process::ExitStatusExt as _;
     let status = match status {
         Ok(status) => status,
         Err(error) => return format!("unknown exit status: {error}"),
     };
-    let how = match (status.code(), status.signal()) {
+    let cause = match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(signal)) => format!("signal {signal}"),
         (None, None) => "ended".to_owned(),
     };
     match last_line(log) {
-        Some(line) if !status.success() => format!("{how}: {line}"),
-        _ => how,
+        Some(line) if !status.success() => format!("{cause}: {line}"),
+        _ => cause,
     }
 }
 

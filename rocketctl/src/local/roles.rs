@@ -1,5 +1,5 @@
-//! The current roles of brokers: master or slave according to the name servers, leader or follower
-//! according to the members themselves, and how far each is behind.
+//! The current roles of brokers (master or slave according to the name servers, leader or follower
+//! according to the DLedger members themselves), and how far each replica lags.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use admin::{AdminClient, ReplicaRoleInfo, apply_dledger_status, combine};
 use futures::future::join_all;
 use remoting::{ClientConfig, RemotingClient};
 
-/// Limit for one answer. A broker that takes longer is shown without its report.
+/// The timeout of each request. A broker that takes longer is shown without its report.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 fn admin(name_servers: &str) -> AdminClient {
@@ -25,24 +25,26 @@ pub(crate) async fn broker_roles(
     members: &[&str],
 ) -> BTreeMap<String, ReplicaRoleInfo> {
     let admin = &admin(name_servers);
-    // Empty if no name server answers.
+    // The table is empty if no name server responds.
     let table = admin.cluster_info().await.unwrap_or_default();
     let addresses: Vec<&String> = table
         .broker_addr_table
         .values()
         .flat_map(|data| data.broker_addrs.values())
         .collect();
-    let ends = join_all(addresses.into_iter().map(async |address| {
+
+    let max_offsets = join_all(addresses.into_iter().map(async |address| {
         let stats = admin.broker_runtime_info(address).await.ok()?;
-        let end = u64::try_from(stats.commit_log_max_offset?).ok()?;
-        Some((address.clone(), end))
+        let max_offset = u64::try_from(stats.commit_log_max_offset?).ok()?;
+        Some((address.clone(), max_offset))
     }));
     let statuses = join_all(members.iter().map(async |address| {
         let status = admin.dledger_status(address).await.ok()?;
         Some(((*address).to_owned(), status))
     }));
-    let (ends, statuses) = futures::join!(ends, statuses);
-    let mut found = combine(&table, &ends.into_iter().flatten().collect());
-    apply_dledger_status(&mut found, &statuses.into_iter().flatten().collect());
-    found
+
+    let (max_offsets, statuses) = futures::join!(max_offsets, statuses);
+    let mut roles = combine(&table, &max_offsets.into_iter().flatten().collect());
+    apply_dledger_status(&mut roles, &statuses.into_iter().flatten().collect());
+    roles
 }

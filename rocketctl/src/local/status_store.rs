@@ -41,6 +41,7 @@ impl LocalClusterStateStore {
         self.change_counter.subscribe()
     }
 
+    /// Modifies the state. If that changes it, writes `state.json` and notifies the subscribers.
     pub(crate) fn change(&self, change: impl FnOnce(&mut LocalClusterState)) {
         let mut state = self.state.lock();
         let before = state.clone();
@@ -55,10 +56,11 @@ impl LocalClusterStateStore {
         self.change_counter.send_modify(|v| *v += 1);
     }
 
+    /// Modifies the state of one pod, if the pod exists.
     pub(crate) fn update(&self, pod: &str, change: impl FnOnce(&mut LocalPodState)) {
         self.change(|state| {
-            if let Some(found) = state.pods.iter_mut().find(|p| p.name == pod) {
-                change(found);
+            if let Some(pod_state) = state.pods.iter_mut().find(|p| p.name == pod) {
+                change(pod_state);
             }
         });
     }
@@ -67,20 +69,26 @@ impl LocalClusterStateStore {
         self.state.lock().clone()
     }
 
-    async fn wait_until(&self, mut done: impl FnMut(&LocalClusterState) -> bool) {
+    async fn wait_until(&self, mut is_done: impl FnMut(&LocalClusterState) -> bool) {
         let mut version = self.change_counter.subscribe();
-        while !done(&self.state.lock()) {
+        while !is_done(&self.state.lock()) {
             // The sender belongs to `self`, so this cannot fail.
             let _ = version.changed().await;
         }
     }
 
+    /// Waits until the pod satisfies `is_done` or no longer exists.
     pub(crate) async fn wait_for_pod(
         &self,
         name: &str,
-        mut done: impl FnMut(&LocalPodState) -> bool,
+        mut is_done: impl FnMut(&LocalPodState) -> bool,
     ) {
-        self.wait_until(|s| s.pods.iter().find(|p| p.name == name).is_none_or(&mut done))
-            .await;
+        self.wait_until(|s| {
+            s.pods
+                .iter()
+                .find(|p| p.name == name)
+                .is_none_or(&mut is_done)
+        })
+        .await;
     }
 }

@@ -1,8 +1,8 @@
 //! The supervisor of a local cluster: it has one task for each pod, applies manifests, and stops
 //! everything in order.
 //!
-//! It compares a manifest with what each pod should currently run. So a manifest may be applied
-//! twice, and a new one may arrive while the last is being applied.
+//! Applying a manifest compares it with what each pod is currently supposed to run. It is therefore
+//! safe to apply a manifest twice, or to apply a new one while the previous one is in progress.
 
 mod reconcile;
 
@@ -29,7 +29,7 @@ use crate::state::{
 struct LocalPodHandle {
     desired: watch::Sender<DesiredLocalPodState>,
     pod: Arc<LocalPodSpec>,
-    /// Its settings at the last restart, without later changes of dynamic keys.
+    /// The pod's spec at its last start, without later changes of dynamic keys.
     spec_at_start: Arc<LocalPodSpec>,
     /// See [`LocalPodState::revision`].
     revision: u64,
@@ -43,7 +43,8 @@ impl LocalPodHandle {
         self.update(pod);
     }
 
-    /// Gives the pod the settings for its next start.
+    /// Sets the spec for the pod's next start. This restarts the pod only if `revision` has
+    /// changed.
     fn update(&mut self, pod: &Arc<LocalPodSpec>) {
         self.pod = pod.clone();
         self.desired.send_replace(DesiredLocalPodState::Run {
@@ -61,13 +62,13 @@ pub(crate) struct LocalClusterSupervisor {
     applied_objects: DesiredKubeObjects,
     /// The pods that these objects ask for, name servers first.
     desired_pods: Vec<Arc<LocalPodSpec>>,
-    /// The last applied resource, for the rules about changes.
+    /// The last applied RocketCluster, against which the transition rules are checked.
     applied_resource: Option<Value>,
     _lock: LocalSupervisorFileLock,
 }
 
-/// Refuses a manifest whose last step could not be carried out, and changes nothing. The steps
-/// before it restart servers, so they must not begin.
+/// Checks, without changing anything, that the final state of a manifest can be reached. The steps
+/// toward that state restart servers, so they must not begin if the last one would fail.
 pub(super) fn check(
     directory: &LocalClusterDir,
     manifest: &ClusterManifest,
@@ -91,7 +92,7 @@ pub(crate) fn prepare(
     let addresses = match directory.addresses()? {
         Some(addresses) => addresses,
         None => {
-            let many = !single_address && network::has_loopback_range();
+            let uses_many_addresses = !single_address && network::has_loopback_range();
             let seed = format!(
                 "{}/{}/{}",
                 root.path().display(),
@@ -101,11 +102,12 @@ pub(crate) fn prepare(
             LocalPodAddressAllocator::new(network::choose(
                 &seed,
                 &root.networks()?,
-                many,
+                uses_many_addresses,
                 network::is_free,
             )?)
         }
     };
+
     std::fs::create_dir_all(directory.logs())
         .with_context(|| format!("cannot create the directory {}", directory.logs().display()))?;
     check(directory, manifest, &addresses)?;
@@ -125,46 +127,51 @@ impl LocalClusterSupervisor {
         })
     }
 
-    /// Runs until it is told to stop. `show` is called after each change.
+    /// Applies `manifest` and supervises the cluster until a stop signal arrives. `show` is called
+    /// after each change of the state.
     pub(crate) async fn run(
         mut self,
         manifest: ClusterManifest,
         mut show: impl FnMut(&LocalClusterState),
     ) -> Result<()> {
         let mut signals = SignalListener::new()?;
-        let mut version = self.status_store.subscribe();
+        let mut state_changes = self.status_store.subscribe();
         let status_store = self.status_store.clone();
-        let mut next = Some(manifest);
+        let mut pending_manifest = Some(manifest);
+
         loop {
+            // Any signal cancels a manifest that is still being applied.
             let signal = {
                 let applying = async {
-                    if let Some(manifest) = next.take()
+                    if let Some(manifest) = pending_manifest.take()
                         && let Err(error) = self.apply(&manifest).await
                     {
                         self.report_failure(&error);
                     }
                 };
                 tokio::pin!(applying);
-                let mut applied = false;
+                let mut is_applied = false;
                 loop {
                     tokio::select! {
-                        () = &mut applying, if !applied => applied = true,
+                        () = &mut applying, if !is_applied => is_applied = true,
                         signal = signals.next() => break signal,
-                        _ = version.changed() => show(&status_store.state()),
+                        _ = state_changes.changed() => show(&status_store.state()),
                     }
                 }
             };
+
             match signal {
                 SupervisorSignal::Stop => break,
-                SupervisorSignal::Apply => next = self.reload_manifest(),
+                SupervisorSignal::Apply => pending_manifest = self.reload_manifest(),
             }
         }
+
         self.stop(&mut signals, &mut show).await;
         Ok(())
     }
 
-    /// Reads the manifest again. If it is invalid, the command that wrote it gets the error, and
-    /// nothing changes.
+    /// Rereads the stored manifest. If it is invalid, nothing changes, and the error is published
+    /// for the `rocketctl up` that wrote it.
     fn reload_manifest(&self) -> Option<ClusterManifest> {
         let read = || -> Result<ClusterManifest> {
             let path = self.directory.manifest();
@@ -193,6 +200,7 @@ impl LocalClusterSupervisor {
         });
     }
 
+    /// Adds a pod to the state, and spawns the task that runs it.
     fn start(&mut self, pod: &Arc<LocalPodSpec>) {
         let revision = 1;
         self.status_store.change(|s| {
@@ -212,6 +220,8 @@ impl LocalClusterSupervisor {
                 ready_after_ms: None,
                 log: pod.log.clone(),
             });
+
+            // Name servers come first, then brokers, each sorted by name.
             s.pods.sort_by_key(|p| {
                 (
                     p.program != LocalPodProgramKind::NameServer.command(),
@@ -219,6 +229,7 @@ impl LocalClusterSupervisor {
                 )
             });
         });
+
         let (desired, receiver) = watch::channel(DesiredLocalPodState::Run {
             pod: pod.clone(),
             revision,
@@ -228,6 +239,7 @@ impl LocalClusterSupervisor {
             receiver,
             self.status_store.clone(),
         ));
+
         self.pods.insert(
             pod.name.clone(),
             LocalPodHandle {
@@ -241,8 +253,8 @@ impl LocalClusterSupervisor {
     }
 
     async fn remove(&mut self, name: &str) {
-        if let Some(kept) = self.pods.get(name) {
-            kept.desired.send_replace(DesiredLocalPodState::Stop);
+        if let Some(handle) = self.pods.get(name) {
+            handle.desired.send_replace(DesiredLocalPodState::Stop);
             self.status_store
                 .wait_for_pod(name, |p| p.phase == LocalPodPhase::Stopped)
                 .await;
@@ -252,8 +264,9 @@ impl LocalClusterSupervisor {
             .change(|s| s.pods.retain(|p| p.name != name));
     }
 
-    /// Stops masters first, while their slaves can still copy the last messages, and name servers
-    /// last, so that brokers can unregister. A second signal kills everything at once.
+    /// Stops masters first, while their slaves can still replicate the last messages, and name
+    /// servers last, so that brokers can unregister. Each further signal kills the pod that is
+    /// being waited for.
     async fn stop(
         mut self,
         signals: &mut SignalListener,
@@ -261,34 +274,36 @@ impl LocalClusterSupervisor {
     ) {
         self.status_store
             .change(|s| s.phase = LocalClusterPhase::Stopping);
+
         for stage in 0..=LAST_TO_STOP {
-            let mut going: BTreeMap<String, LocalPodHandle> = BTreeMap::new();
+            let mut stopping: Vec<(String, LocalPodHandle)> = Vec::new();
             let names: Vec<String> = self
                 .pods
                 .iter()
-                .filter(|(_, k)| shutdown_stage(&k.pod) == stage)
-                .map(|(n, _)| n.clone())
+                .filter(|(_, handle)| shutdown_stage(&handle.pod) == stage)
+                .map(|(name, _)| name.clone())
                 .collect();
             for name in names {
-                if let Some(kept) = self.pods.remove(&name) {
-                    kept.desired.send_replace(DesiredLocalPodState::Stop);
-                    going.insert(name, kept);
+                if let Some(handle) = self.pods.remove(&name) {
+                    handle.desired.send_replace(DesiredLocalPodState::Stop);
+                    stopping.push((name, handle));
                 }
             }
-            let mut version = self.status_store.subscribe();
-            for (name, kept) in &mut going {
+
+            let mut state_changes = self.status_store.subscribe();
+            for (name, handle) in &mut stopping {
                 loop {
                     tokio::select! {
-                        ended = &mut kept.task => {
-                            if let Err(e) = ended {
+                        result = &mut handle.task => {
+                            if let Err(e) = result {
                                 tracing::error!("{name}: {e}");
                             }
                             break;
                         }
                         _ = signals.next() => {
-                            kept.desired.send_replace(DesiredLocalPodState::Kill);
+                            handle.desired.send_replace(DesiredLocalPodState::Kill);
                         }
-                        _ = version.changed() => show(&self.status_store.state()),
+                        _ = state_changes.changed() => show(&self.status_store.state()),
                     }
                 }
             }
@@ -299,8 +314,9 @@ impl LocalClusterSupervisor {
 
 const LAST_TO_STOP: u8 = 2;
 
-/// Pods of one stage stop at the same time. The members of a group that elects its master are in
-/// one stage, because the master may change at any moment.
+/// The stage of the shutdown in which a pod stops; pods of the same stage stop concurrently. All
+/// members of a group that elects its master share a stage, because the master may change at any
+/// moment.
 fn shutdown_stage(pod: &LocalPodSpec) -> u8 {
     match pod.configured_role {
         Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => 0,
@@ -323,12 +339,12 @@ struct SignalListener {
 
 impl SignalListener {
     fn new() -> Result<Self> {
-        let of = |kind| signal(kind).context("cannot listen to signals");
+        let listen = |kind| signal(kind).context("cannot install the signal handlers");
         Ok(Self {
-            terminate: of(SignalKind::terminate())?,
-            interrupt: of(SignalKind::interrupt())?,
-            hangup: of(SignalKind::hangup())?,
-            apply_manifest_sigusr1: of(SignalKind::user_defined1())?,
+            terminate: listen(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            hangup: listen(SignalKind::hangup())?,
+            apply_manifest_sigusr1: listen(SignalKind::user_defined1())?,
         })
     }
 

@@ -1,13 +1,13 @@
-//! Topics, consumer groups and users from the file of a local cluster. They are created or changed
-//! when the file is applied, by the same rules as on Kubernetes. Users that are no longer in the
-//! file are deleted.
+//! Applies the topics, consumer groups and users of a local cluster's manifest. They are created or
+//! updated by the same rules as on Kubernetes. Users that are no longer in the manifest are
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
 use operator_core::names;
 use operator_core::security::{PASSWORD, USERNAME};
-use operator_core::topics::{self, MetadataResourceKind};
+use operator_core::topics::{self, DesiredMetadata, MetadataResourceKind};
 use operator_core::validate::ValidatedClusterSpec;
 use operator_executor::metadata::{
     MetadataAdmin, RemotingMetadataAdmin, apply_changes, read_group,
@@ -18,27 +18,57 @@ use crate::manifest::ManifestTopicsGroupsAndUsers;
 use crate::state::secrets::KubeSecretsByName;
 
 impl ManifestTopicsGroupsAndUsers {
-    /// Creates them on all masters, or changes them. The error names the first one that a broker
-    /// refuses. `secrets` has the users' passwords and the Secret of the first user, and
-    /// `gone` the names of users to delete.
+    /// Creates or updates the topics, consumer groups and users on all masters, and deletes
+    /// `removed_users`. `secrets` contains the passwords, including that of the initial user.
+    ///
+    /// The error names the first object that a broker rejects.
     pub(crate) async fn apply(
         &self,
         name_servers: &str,
         secrets: &KubeSecretsByName,
         cluster: &ValidatedClusterSpec,
-        gone: &BTreeSet<String>,
+        removed_users: &BTreeSet<String>,
     ) -> Result<()> {
-        let mut users = self.users.clone();
-        // Without access control there are no passwords, and brokers have no users.
-        users.retain_mut(|user| {
-            user.secret
+        let users = self.users_with_passwords(secrets, cluster);
+        let no_removals = BTreeSet::new();
+
+        // Users come first, because a client that waits for a topic may use it as soon as it exists.
+        for (kind, declarations, removals) in [
+            (MetadataResourceKind::User, &users, removed_users),
+            (MetadataResourceKind::Topic, &self.topics, &no_removals),
+            (
+                MetadataResourceKind::ConsumerGroup,
+                &self.groups,
+                &no_removals,
+            ),
+        ] {
+            if !declarations.is_empty() || !removals.is_empty() {
+                apply_kind(name_servers, cluster, kind, declarations, removals).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The declared users and the cluster's initial user, with their passwords from `secrets`. Without
+    /// access control there are no passwords, and therefore no users.
+    fn users_with_passwords(
+        &self,
+        secrets: &KubeSecretsByName,
+        cluster: &ValidatedClusterSpec,
+    ) -> Vec<DesiredMetadata> {
+        let mut users = Vec::new();
+        for declared_user in &self.users {
+            if let Some(data) = declared_user
+                .secret
                 .as_ref()
                 .and_then(|name| secrets.get(name))
-                .is_some_and(|data| {
-                    user.set_password(&data[PASSWORD]);
-                    true
-                })
-        });
+            {
+                let mut user = declared_user.clone();
+                user.set_password(&data[PASSWORD]);
+                users.push(user);
+            }
+        }
+
         let admin_secret = &names::admin_secret(&cluster.name);
         if let Some(data) = secrets.get(admin_secret) {
             users.push(topics::initial_user(
@@ -47,54 +77,60 @@ impl ManifestTopicsGroupsAndUsers {
                 &data[PASSWORD],
             ));
         }
-        // Users come first: whoever waits for a topic may use it at once.
-        for (kind, declarations) in [
-            (MetadataResourceKind::User, &users),
-            (MetadataResourceKind::Topic, &self.topics),
-            (MetadataResourceKind::ConsumerGroup, &self.groups),
-        ] {
-            let gone = match kind {
-                MetadataResourceKind::User => gone.clone(),
-                MetadataResourceKind::Topic | MetadataResourceKind::ConsumerGroup => {
-                    BTreeSet::new()
-                }
-            };
-            if declarations.is_empty() && gone.is_empty() {
-                continue;
-            }
-            let admin = admin(name_servers);
-            let masters = admin.masters(None).await?;
-            let masters: BTreeMap<_, _> = masters
-                .iter()
-                .map(|(name, address)| (name.as_str(), Ok(address.as_str())))
-                .collect();
-            let admin = &*RemotingMetadataAdmin::default().with_client(admin.client());
-            let mut names = gone.clone();
-            names.extend(declarations.iter().map(|d| d.name.clone()));
-            let mut brokers = Vec::new();
-            for (name, master) in &masters {
-                let broker = read_group(admin, kind, name, master, declarations, &names).await;
-                if let Err(why) = &broker.table {
-                    bail!("{why}");
-                }
-                brokers.push(broker);
-            }
-            let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
-            // Nothing is recorded here, so ordered topics stay where the brokers have them.
-            let placements = &mut BTreeMap::new();
-            topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);
-            let plan = topics::plan(kind, declarations, &brokers, &gone);
-            for deletion in &plan.deletions {
-                for address in deletion.brokers.iter().flat_map(|name| &masters[&**name]) {
-                    admin.delete(address, kind, &deletion.name).await?;
-                }
-            }
-            let failures =
-                apply_changes(admin, kind, &cluster.namespace, &masters, &plan.changes).await;
-            if let Some(((_, name), failure)) = failures.first_key_value() {
-                bail!("{} {name}: {}", kind.noun(), failure.why);
-            }
-        }
-        Ok(())
+        users
     }
+}
+
+/// Applies the declarations of one kind to all masters, and deletes the objects in `removals`.
+async fn apply_kind(
+    name_servers: &str,
+    cluster: &ValidatedClusterSpec,
+    kind: MetadataResourceKind,
+    declarations: &[DesiredMetadata],
+    removals: &BTreeSet<String>,
+) -> Result<()> {
+    let cluster_admin = admin(name_servers);
+    let master_addresses = cluster_admin.masters(None).await?;
+    let masters: BTreeMap<_, _> = master_addresses
+        .iter()
+        .map(|(name, address)| (name.as_str(), Ok(address.as_str())))
+        .collect();
+    let metadata_admin = &*RemotingMetadataAdmin::default().with_client(cluster_admin.client());
+
+    // Read what each broker group has now.
+    let mut names = removals.clone();
+    names.extend(declarations.iter().map(|d| d.name.clone()));
+    let mut brokers = Vec::new();
+    for (name, master) in &masters {
+        let broker = read_group(metadata_admin, kind, name, master, declarations, &names).await;
+        if let Err(reason) = &broker.table {
+            bail!("{reason}");
+        }
+        brokers.push(broker);
+    }
+
+    // A local cluster records no placements, so ordered topics stay on the brokers that have them.
+    let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
+    let placements = &mut BTreeMap::new();
+    topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);
+    let plan = topics::plan(kind, declarations, &brokers, removals);
+
+    for deletion in &plan.deletions {
+        for address in deletion.brokers.iter().flat_map(|name| &masters[&**name]) {
+            metadata_admin.delete(address, kind, &deletion.name).await?;
+        }
+    }
+
+    let failures = apply_changes(
+        metadata_admin,
+        kind,
+        &cluster.namespace,
+        &masters,
+        &plan.changes,
+    )
+    .await;
+    if let Some(((_, name), failure)) = failures.first_key_value() {
+        bail!("{} {name}: {}", kind.noun(), failure.why);
+    }
+    Ok(())
 }

@@ -1,7 +1,9 @@
-//! Joins the files of `up` and the last applied objects into the manifest of one local cluster.
+//! Merges the files passed to `up` with the last applied objects into the manifest of one local
+//! cluster.
 //!
-//! The files that come with the RocketCluster replace those that came with it before. Objects that
-//! were applied without it stay, as with `kubectl apply`, and are kept behind [`ADDED`].
+//! Files that are applied together with the RocketCluster replace the files that were previously
+//! applied with it. Objects that were applied separately are kept, as with `kubectl apply`; they
+//! are stored after the [`ADDED`] marker.
 
 use std::path::PathBuf;
 
@@ -14,9 +16,9 @@ use crate::state::{LocalClusterDir, LocalClustersRootDir, running};
 const ADDED: &str = "\n--- # applied without the RocketCluster\n";
 const SEPARATOR: &str = "\n---\n";
 
-/// The files of one call.
+/// The files passed to one `rocketctl up`.
 pub(crate) struct ManifestFiles {
-    /// Their names, for messages.
+    /// The names of the files, for error messages.
     pub(crate) label: PathBuf,
     pub(crate) text: String,
     objects: Vec<Value>,
@@ -25,17 +27,18 @@ pub(crate) struct ManifestFiles {
 impl ManifestFiles {
     pub(crate) fn read(paths: &[PathBuf]) -> Result<Self> {
         let mut texts = Vec::new();
-        let mut all = Vec::new();
+        let mut all_objects = Vec::new();
         for path in paths {
             let text = read(path)?;
-            all.extend(objects(&text).with_context(|| path.display().to_string())?);
+            all_objects.extend(objects(&text).with_context(|| path.display().to_string())?);
             texts.push(text.trim_start_matches('\u{feff}').to_owned());
         }
+
         let names = Vec::from_iter(paths.iter().map(|path| path.display().to_string()));
         Ok(Self {
             label: names.join(", ").into(),
             text: texts.join(SEPARATOR),
-            objects: all,
+            objects: all_objects,
         })
     }
 
@@ -43,7 +46,8 @@ impl ManifestFiles {
         self.objects.iter().any(is_cluster)
     }
 
-    /// The whole manifest of the cluster to which the files belong.
+    /// Returns the complete manifest of the files' cluster: the files merged with what was applied
+    /// before.
     pub(crate) fn complete(&self, root: &LocalClustersRootDir) -> Result<String> {
         let has_cluster = self.has_cluster();
         let directory = if has_cluster {
@@ -53,6 +57,7 @@ impl ManifestFiles {
             self.referenced_cluster(root)
                 .with_context(|| self.label.display().to_string())?
         };
+
         let path = directory.manifest();
         if has_cluster && !path.exists() {
             return Ok(self.text.clone());
@@ -61,14 +66,16 @@ impl ManifestFiles {
             .with_context(|| path.display().to_string())
     }
 
-    /// The running cluster of objects that come without their RocketCluster.
+    /// Finds the running cluster that the objects refer to, for files that contain no
+    /// RocketCluster.
     fn referenced_cluster(&self, root: &LocalClustersRootDir) -> Result<LocalClusterDir> {
         ensure!(
             self.objects.iter().any(is_applied),
             "it contains no RocketCluster, {} or Secret",
             METADATA_KINDS.join(", ")
         );
-        let wanted = self.objects.iter().find_map(|object| {
+
+        let cluster_name = self.objects.iter().find_map(|object| {
             let reference = &object["spec"]["clusterRef"];
             let namespace = reference["namespace"]
                 .as_str()
@@ -76,31 +83,42 @@ impl ManifestFiles {
             let name = reference["name"].as_str()?;
             Some(namespace.map_or(name.to_owned(), |namespace| format!("{namespace}/{name}")))
         });
-        match running(root, wanted.as_deref()) {
+
+        match running(root, cluster_name.as_deref()) {
             Ok((directory, _)) => Ok(directory),
-            Err(error) => bail!("{error:#}. A second -f with the RocketCluster starts it too"),
+            Err(error) => bail!(
+                "{error:#}. To start the cluster as well, add its RocketCluster file with another -f"
+            ),
         }
     }
 
+    /// Merges the files into the `stored` manifest. An object in the files replaces a stored object with
+    /// the same kind, namespace and name. `namespace` is the default namespace.
     fn merge(&self, stored: &str, namespace: &str) -> Result<String> {
         let is_kept = |old: &Value| {
-            let mut given = self.objects.iter();
-            !given.any(|new| identity(new, namespace) == identity(old, namespace))
+            let mut new_objects = self.objects.iter();
+            !new_objects.any(|new| identity(new, namespace) == identity(old, namespace))
         };
-        let (base, added) = stored.split_once(ADDED).unwrap_or((stored, ""));
-        let mut added = objects(added)?;
+
+        let (stored_base, stored_added) = stored.split_once(ADDED).unwrap_or((stored, ""));
+        let mut added = objects(stored_added)?;
         added.retain(is_kept);
+
         let base = if self.has_cluster() {
             self.text.clone()
         } else {
             added.extend(self.objects.iter().filter(|o| is_applied(o)).cloned());
-            let (kept, replaced): (Vec<_>, Vec<_>) = objects(base)?.into_iter().partition(is_kept);
+
+            // Keep the original text unless one of its objects is replaced.
+            let (kept, replaced): (Vec<_>, Vec<_>) =
+                objects(stored_base)?.into_iter().partition(is_kept);
             if replaced.is_empty() {
-                base.to_owned()
+                stored_base.to_owned()
             } else {
                 documents(&kept)
             }
         };
+
         Ok(if added.is_empty() {
             base
         } else {
@@ -119,13 +137,14 @@ fn is_applied(object: &Value) -> bool {
     kind == "Secret" || METADATA_KINDS.contains(&kind)
 }
 
-fn identity<'a>(object: &'a Value, home: &'a str) -> (&'a Value, &'a str, &'a Value) {
+fn identity<'a>(object: &'a Value, default_namespace: &'a str) -> (&'a Value, &'a str, &'a Value) {
     let metadata = &object["metadata"];
-    let namespace = metadata["namespace"].as_str().unwrap_or(home);
+    let namespace = metadata["namespace"].as_str().unwrap_or(default_namespace);
     (&object["kind"], namespace, &metadata["name"])
 }
 
-/// As JSON, which means the same in every version of YAML.
+/// Writes the objects as YAML documents in JSON syntax, which every YAML version reads the same
+/// way.
 fn documents(objects: &[Value]) -> String {
     Vec::from_iter(objects.iter().map(|object| format!("{object:#}"))).join(SEPARATOR)
 }

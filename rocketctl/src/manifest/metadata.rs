@@ -20,15 +20,15 @@ pub(crate) struct ManifestTopicsGroupsAndUsers {
     pub(crate) users: Vec<DesiredMetadata>,
 }
 
-/// The name under which a Secret of another namespace than the cluster's is kept. No object has a
-/// name with `_`.
+/// The name under which a tenant's Secret is stored, that is, a Secret from outside the cluster's
+/// namespace. It cannot collide with a real name, because Kubernetes names never contain `_`.
 pub(super) fn tenant_secret(namespace: &str, name: &str) -> String {
     format!("{namespace}_{name}")
 }
 
 impl ManifestTopicsGroupsAndUsers {
-    /// Reads the checked objects that belong to this cluster. `problems` gets a line for each that
-    /// does not, or that asks for more than its namespace may have.
+    /// Reads the validated objects that belong to `cluster`. Adds a message to `problems` for each
+    /// object that belongs to another cluster or exceeds the limits of its namespace.
     pub(crate) fn from_objects(
         cluster: &RocketCluster,
         objects: &[Value],
@@ -44,6 +44,7 @@ impl ManifestTopicsGroupsAndUsers {
                 *name = tenant_secret(&user.namespace, name);
             }
         }
+
         Ok(Self {
             topics: declarations::<RocketTopic>(cluster, objects, problems)?,
             groups: declarations::<RocketConsumerGroup>(cluster, objects, problems)?,
@@ -51,35 +52,38 @@ impl ManifestTopicsGroupsAndUsers {
         })
     }
 
-    /// Adds to the Secrets of the file those of the users whose passwords are in another one.
+    /// Adds a Secret to `secrets` for each user with a `passwordSecretRef`, copying the password
+    /// from the referenced Secret. Unusable references are added to `problems`.
     pub(crate) fn add_user_secrets(
         &self,
         secrets: &mut KubeSecretsByName,
         problems: &mut Vec<String>,
     ) {
         for user in &self.users {
-            let (Some(source), Some(own)) = (&user.password_secret, &user.secret) else {
+            let (Some(source), Some(user_secret)) = (&user.password_secret, &user.secret) else {
                 continue;
             };
+
             let data = secrets.get(&source.name);
-            let why = match data.map(|data| security::credential(data, &source.key)) {
+            let reason = match data.map(|data| security::credential(data, &source.key)) {
                 Some(Ok(password)) => {
                     let data = [(USERNAME, &*user.name), (PASSWORD, password)];
                     let data = data.map(|(key, value)| (key.to_owned(), value.to_owned()));
-                    secrets.insert(own.clone(), data.into());
+                    secrets.insert(user_secret.clone(), data.into());
                     continue;
                 }
-                Some(Err(why)) => why.to_string(),
+                Some(Err(reason)) => reason.to_string(),
                 None => "it must be in the same file".to_owned(),
             };
+
             problems.push(format!(
-                "RocketUser {}: the Secret of spec.passwordSecretRef cannot be used: {why}",
+                "RocketUser {}: the Secret of spec.passwordSecretRef cannot be used: {reason}",
                 user.object
             ));
         }
     }
 
-    /// The names of the users, by Secret.
+    /// The user names, keyed by the name of each user's Secret.
     pub(crate) fn users(&self) -> BTreeMap<String, String> {
         self.users
             .iter()
@@ -88,43 +92,49 @@ impl ManifestTopicsGroupsAndUsers {
     }
 }
 
+/// Collects the objects of kind `K` that belong to `cluster` and that its tenant rules admit. The
+/// other objects of that kind are reported in `problems`.
 fn declarations<K: MetadataCustomResource + DeserializeOwned>(
     cluster: &RocketCluster,
     objects: &[Value],
     problems: &mut Vec<String>,
 ) -> Result<Vec<DesiredMetadata>, ManifestProblems> {
     let kind = K::KIND.resource();
-    let own = &cluster.metadata;
-    let own_name = own.name.as_deref().unwrap_or_default();
-    let own_namespace = own.namespace.as_deref().unwrap_or_default();
-    let mut found = Vec::new();
+    let metadata = &cluster.metadata;
+    let cluster_name = metadata.name.as_deref().unwrap_or_default();
+    let cluster_namespace = metadata.namespace.as_deref().unwrap_or_default();
+
+    let mut accepted = Vec::new();
     for object in objects.iter().filter(|object| object["kind"] == kind) {
-        let read: K = serde_json::from_value(object.clone())
+        let resource: K = serde_json::from_value(object.clone())
             .map_err(|e| ManifestProblems::one(format!("{kind}: {e}")))?;
-        let declared = read.declaration();
-        let name = &read.cluster().name;
-        let namespace = read
+        let declaration = resource.declaration();
+
+        let name = &resource.cluster().name;
+        let namespace = resource
             .cluster()
             .namespace
             .as_ref()
-            .unwrap_or(&declared.namespace);
-        let missing = if namespace != own_namespace {
-            format!("of the namespace {namespace} in this file, only one of {own_namespace}")
-        } else if name != own_name {
-            format!("{name} in this file, only {own_name}")
+            .unwrap_or(&declaration.namespace);
+        let missing_cluster = if namespace != cluster_namespace {
+            format!("of the namespace {namespace} in this file, only one of {cluster_namespace}")
+        } else if name != cluster_name {
+            format!("{name} in this file, only {cluster_name}")
         } else {
-            found.push(declared);
+            accepted.push(declaration);
             continue;
         };
-        let object = declared.object;
+
+        let object_name = declaration.object;
         problems.push(format!(
-            "{kind} {object}: spec.clusterRef: there is no RocketCluster {missing}"
+            "{kind} {object_name}: spec.clusterRef: there is no RocketCluster {missing_cluster}"
         ));
     }
-    let refused = Tenants::of(cluster).admit(K::KIND, &mut found, &mut TenantClaims::new());
-    for object in refused.iter().chain(&found) {
+
+    let refused = Tenants::of(cluster).admit(K::KIND, &mut accepted, &mut TenantClaims::new());
+    for object in refused.iter().chain(&accepted) {
         let problem = object.problem.iter().map(MetadataProblem::message);
         problems.extend(problem.map(|problem| format!("{kind} {}: {problem}", object.object)));
     }
-    Ok(found)
+    Ok(accepted)
 }

@@ -1,5 +1,5 @@
-//! Reads a RocketCluster from YAML and checks it like an API server, with the CRD's schema and CEL
-//! rules, and then like the operator.
+//! Reads a RocketCluster from YAML and validates it, first like an API server (with the CRD's
+//! schema and CEL rules) and then like the operator.
 
 mod apply;
 mod metadata;
@@ -17,18 +17,18 @@ use operator_core::api::{self, PullPolicy, RocketCluster, SecurityEnforcementMod
 use operator_core::validate::{
     OperatorDefaults, ValidatedClusterSpec, ValidatedConsoleSpec, validate,
 };
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 pub(crate) use self::apply::ManifestFiles;
 pub(crate) use self::metadata::ManifestTopicsGroupsAndUsers;
 use self::yaml::YamlError;
 use crate::state::secrets::{self, KubeSecretsByName};
 
-/// The largest file. etcd would not accept a larger object either.
+/// The maximum size of a file in bytes. etcd would not accept a larger object either.
 const MAX_FILE: u64 = 1_500_000;
 const DEFAULT_NAMESPACE: &str = "default";
 const METADATA_KINDS: [&str; 3] = ["RocketTopic", "RocketConsumerGroup", "RocketUser"];
-/// Fields that people look for, and those that do their work.
+/// Field names that users may expect but that do not exist, each with the field to use instead.
 const REPLACED_FIELDS: [(&str, &str); 1] = [("spec.access", "spec.listeners")];
 
 /// Why a manifest is refused: one message for each problem, without the name of the file.
@@ -49,22 +49,24 @@ impl ManifestProblems {
 pub(crate) struct ClusterManifest {
     pub(crate) resource: Value,
     pub(crate) cluster: ValidatedClusterSpec,
-    /// It runs in the process of `rocketctl up`, not in a pod.
+    /// The console's settings. Locally, the console runs inside `rocketctl up` rather than as a
+    /// pod.
     pub(crate) console: Option<ValidatedConsoleSpec>,
     /// Topics, consumer groups and users of the same file.
     pub(crate) topics_groups_and_users: ManifestTopicsGroupsAndUsers,
     /// Secrets of the same file.
     pub(crate) secrets: KubeSecretsByName,
-    /// Problems of the other objects, for example that their cluster or Secret is not in the file.
-    /// On Kubernetes it may exist nevertheless.
+    /// Problems of the objects other than the RocketCluster, for example that their cluster or
+    /// Secret is not in the file. They are errors only locally, because on Kubernetes the missing
+    /// object may already exist.
     object_problems: Vec<String>,
-    /// Keys that the servers do not know.
+    /// Warnings about settings that have no effect or need attention, such as unknown config keys.
     pub(crate) warnings: Vec<String>,
 }
 
 impl ClusterManifest {
-    /// Refuses objects that cannot be applied, such as those of clusters that are not in the file.
-    /// A local cluster that ignored them would delete their users.
+    /// Fails if an object cannot be applied, for example because its cluster is not in the file.
+    /// Ignoring such an object would make a local cluster delete the user that it declares.
     pub(crate) fn check_owners(&self, path: &Path) -> Result<()> {
         if self.object_problems.is_empty() {
             Ok(())
@@ -73,7 +75,7 @@ impl ClusterManifest {
         }
     }
 
-    /// Whether people sign in to a console of this cluster.
+    /// Whether a console of this cluster requires signing in.
     pub(crate) fn requires_sign_in(&self) -> bool {
         match &self.console {
             Some(console) => console.sign_in,
@@ -99,6 +101,7 @@ pub(crate) fn read(path: &Path) -> Result<String> {
             .context("cannot read standard input")?;
         return Ok(text);
     }
+
     let name = path.display();
     let size = std::fs::metadata(path)
         .with_context(|| format!("cannot read {name}"))?
@@ -109,7 +112,8 @@ pub(crate) fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("cannot read {name}"))
 }
 
-/// Checks the text of a file. `old` is the running resource, for the rules about changes.
+/// Validates the text of a file. `old` is the current RocketCluster, against which the transition
+/// rules are checked.
 pub(crate) fn check(path: &Path, text: &str, old: Option<&Value>) -> Result<ClusterManifest> {
     parse(text, old).map_err(|problems| validation_error(path, &problems.0))
 }
@@ -133,7 +137,8 @@ fn validation_error(path: &Path, problems: &[String]) -> anyhow::Error {
     anyhow!("{}", lines.join("\n"))
 }
 
-/// Metadata that must be text and is a number or a boolean, because it has no quotes.
+/// Reports metadata that must be a string but was parsed as a number or boolean, because it lacks
+/// quotes.
 fn non_string_metadata(metadata: &Value) -> Vec<String> {
     let fields = ["name", "namespace"].map(|field| (field.to_owned(), &metadata[field]));
     let entries = ["labels", "annotations"].into_iter().flat_map(|map| {
@@ -143,6 +148,7 @@ fn non_string_metadata(metadata: &Value) -> Vec<String> {
             .flatten()
             .map(move |(key, value)| (format!("{map}.{key}"), value))
     });
+
     fields
         .into_iter()
         .chain(entries)
@@ -153,51 +159,122 @@ fn non_string_metadata(metadata: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Returns the manifest, or all problems.
+/// Parses and validates a manifest. `old` is the current RocketCluster, against which the transition
+/// rules are checked.
 pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, ManifestProblems> {
-    let all = objects(text).map_err(ManifestProblems::one)?;
-    let (clusters, others): (Vec<_>, Vec<_>) = all
+    let (clusters, others): (Vec<_>, Vec<_>) = objects(text)
+        .map_err(ManifestProblems::one)?
         .into_iter()
         .partition(|object| object["kind"] == "RocketCluster");
-    let mut found = clusters.into_iter();
-    let Some(mut value) = found.next() else {
-        return Err(ManifestProblems::one(
-            "it contains no RocketCluster (kind: RocketCluster)",
-        ));
+
+    // Check the objects as the API server would.
+    let mut resource = only_cluster(clusters)?;
+    normalize_cluster(&mut resource)?;
+    validate_against_crd(&resource, old)?;
+    let (declared, mut secrets) = read_other_objects(others, &resource["metadata"]["namespace"])?;
+
+    let rocket_cluster: RocketCluster =
+        api::from_value_strict(&resource).map_err(ManifestProblems::one)?;
+    let mut object_problems = Vec::new();
+    let declarations = ManifestTopicsGroupsAndUsers::from_objects(
+        &rocket_cluster,
+        &declared,
+        &mut object_problems,
+    )?;
+    declarations.add_user_secrets(&mut secrets, &mut object_problems);
+
+    // Check the cluster as the operator would. No image is pulled, so any valid image name will do.
+    let defaults = OperatorDefaults {
+        repository: "local".to_owned(),
+        tag: "local".to_owned(),
+        pull_policy: PullPolicy::IfNotPresent,
+        ..OperatorDefaults::default()
     };
-    if found.next().is_some() {
+    let mut cluster =
+        validate(&rocket_cluster, &defaults).map_err(|invalid| ManifestProblems::all(invalid.0))?;
+
+    let mut warnings = Vec::from_iter(cluster.security.warning().map(str::to_owned));
+    remove_kubernetes_settings(&mut cluster, &mut warnings);
+    let console = cluster.console.take();
+    if console.as_ref().is_some_and(|c| c.ingress.is_some()) {
+        let reason = "browsers on this computer connect to the console directly";
+        warnings.push(format!("spec.console.ingress has no effect here: {reason}"));
+    }
+
+    check_broker_config(&cluster, &mut warnings)?;
+    check_name_server_config(&cluster, &mut warnings)?;
+    if cluster.security.authentication.is_none()
+        && let Some(user) = declarations.users().into_values().next()
+    {
+        let reason = "the RocketCluster needs spec.security.authentication";
+        warnings.push(format!("the user {user} is not created: {reason}"));
+    }
+
+    Ok(ClusterManifest {
+        object_problems,
+        topics_groups_and_users: declarations,
+        secrets,
+        resource,
+        cluster,
+        console,
+        warnings,
+    })
+}
+
+/// Returns the manifest's RocketCluster, or fails unless there is exactly one.
+fn only_cluster(mut clusters: Vec<Value>) -> Result<Value, ManifestProblems> {
+    if clusters.len() > 1 {
         return Err(ManifestProblems::one(
             "there is more than one RocketCluster; `rocketctl up` starts one at a time",
         ));
     }
-    let wanted = format!("{}/{}", api::GROUP, api::VERSION);
-    if value["apiVersion"] != wanted.as_str() {
+    clusters
+        .pop()
+        .ok_or_else(|| ManifestProblems::one("it contains no RocketCluster (kind: RocketCluster)"))
+}
+
+/// Checks the `apiVersion` and metadata of a RocketCluster, removes its null fields, and fills in
+/// the default namespace.
+fn normalize_cluster(resource: &mut Value) -> Result<(), ManifestProblems> {
+    let api_version = format!("{}/{}", api::GROUP, api::VERSION);
+    if resource["apiVersion"] != api_version.as_str() {
         return Err(ManifestProblems::one(format!(
-            "apiVersion: expected {wanted}, found {}",
-            value["apiVersion"]
+            "apiVersion: expected {api_version}, found {}",
+            resource["apiVersion"]
         )));
     }
-    strip_nulls(&mut value);
-    if value["metadata"]["name"].is_null() {
+
+    strip_nulls(resource);
+    if resource["metadata"]["name"].is_null() {
         return Err(ManifestProblems::one("metadata.name: missing"));
     }
-    let problems = non_string_metadata(&value["metadata"]);
+    let problems = non_string_metadata(&resource["metadata"]);
     if !problems.is_empty() {
         return Err(ManifestProblems(problems));
     }
-    if value["metadata"]["namespace"].is_null() {
-        value["metadata"]["namespace"] = DEFAULT_NAMESPACE.into();
-    }
 
-    validate_against_crd(&value, old)?;
+    if resource["metadata"]["namespace"].is_null() {
+        resource["metadata"]["namespace"] = DEFAULT_NAMESPACE.into();
+    }
+    Ok(())
+}
+
+/// Validates the objects that accompany the RocketCluster. Returns the topics, consumer groups and
+/// users, and separately the Secrets. Objects of other kinds are ignored.
+fn read_other_objects(
+    objects: Vec<Value>,
+    cluster_namespace: &Value,
+) -> Result<(Vec<Value>, KubeSecretsByName), ManifestProblems> {
     let mut declared = Vec::new();
     let mut secrets = KubeSecretsByName::new();
-    for mut object in others {
+
+    for mut object in objects {
         let kind = object["kind"].as_str().unwrap_or_default().to_owned();
-        let home = &value["metadata"]["namespace"];
         if kind == "Secret" {
-            let namespace = object["metadata"]["namespace"].as_str();
-            let tenant = namespace.filter(|own| home != own).map(str::to_owned);
+            let tenant = object["metadata"]["namespace"]
+                .as_str()
+                .filter(|namespace| cluster_namespace != namespace)
+                .map(str::to_owned);
             let (mut name, data) = secrets::parse_secret(object)
                 .map_err(|problem| ManifestProblems::one(format!("Secret: {problem}")))?;
             if let Some(tenant) = tenant {
@@ -209,72 +286,51 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         if !METADATA_KINDS.contains(&kind.as_str()) {
             continue;
         }
+
         strip_nulls(&mut object);
         let name = object["metadata"]["name"].as_str().unwrap_or_default();
         let title = format!("{kind} {name}");
         validate_against_crd(&object, None).map_err(|problems| {
             ManifestProblems::all(problems.0.iter().map(|p| format!("{title}: {p}")))
         })?;
+
         if let Some(metadata) = object["metadata"].as_object_mut() {
-            metadata.entry("namespace").or_insert_with(|| home.clone());
+            metadata
+                .entry("namespace")
+                .or_insert_with(|| cluster_namespace.clone());
         }
         declared.push(object);
     }
-    let cluster: RocketCluster = api::from_value_strict(&value).map_err(ManifestProblems::one)?;
-    let mut object_problems = Vec::new();
-    let topics =
-        ManifestTopicsGroupsAndUsers::from_objects(&cluster, &declared, &mut object_problems)?;
-    topics.add_user_secrets(&mut secrets, &mut object_problems);
-    // No image is pulled; the names only have to be valid.
-    let defaults = OperatorDefaults {
-        repository: "local".to_owned(),
-        tag: "local".to_owned(),
-        pull_policy: PullPolicy::IfNotPresent,
-        ..OperatorDefaults::default()
-    };
-    let mut cluster =
-        validate(&cluster, &defaults).map_err(|invalid| ManifestProblems::all(invalid.0))?;
-    // A file from `kubectl get` has one, with which the plan would expect volume claims.
+
+    Ok((declared, secrets))
+}
+
+/// Removes the settings that work only on Kubernetes, and warns about those that the user has set or
+/// that behave differently here.
+fn remove_kubernetes_settings(cluster: &mut ValidatedClusterSpec, warnings: &mut Vec<String>) {
+    // A file from `kubectl get` has a UID, which would make the planner expect volume claims.
     cluster.uid = None;
-    let mut warnings = Vec::from_iter(cluster.security.warning().map(str::to_owned));
-    if !std::mem::take(&mut cluster.listeners).is_empty() {
-        let why = "all clients on this computer reach the brokers' own addresses";
-        warnings.push(format!("spec.listeners has no effect here: {why}"));
+
+    if !cluster.listeners.is_empty() {
+        cluster.listeners.clear();
+        let reason = "clients on this computer connect to the brokers directly";
+        warnings.push(format!("spec.listeners has no effect here: {reason}"));
     }
-    if !std::mem::take(&mut cluster.broker.scale_in.lost_broker_groups).is_empty() {
-        let why = "a local group is removed only while its master runs";
+
+    if !cluster.broker.scale_in.lost_broker_groups.is_empty() {
+        cluster.broker.scale_in.lost_broker_groups.clear();
+        let reason = "a local broker group can only be removed while its master is running";
         warnings.push(format!(
-            "spec.broker.scaleIn.lostBrokerGroups has no effect here: {why}"
+            "spec.broker.scaleIn.lostBrokerGroups has no effect here: {reason}"
         ));
     }
+
     if cluster.broker.backup.is_some() || cluster.broker.restore.is_some() {
         warnings.push(format!(
-            "S3 is not used here: s3://BUCKET stands for {}/BUCKET in the data directory",
+            "S3 is not used here: s3://BUCKET is mapped to {}/BUCKET in the data directory",
             crate::state::BUCKETS
         ));
     }
-    let console = cluster.console.take();
-    if console.as_ref().is_some_and(|c| c.ingress.is_some()) {
-        let why = "browsers on this computer reach the console at its own address";
-        warnings.push(format!("spec.console.ingress has no effect here: {why}"));
-    }
-    check_broker_config(&cluster, &mut warnings)?;
-    check_name_server_config(&cluster, &mut warnings)?;
-    if cluster.security.authentication.is_none()
-        && let Some(user) = topics.users().into_values().next()
-    {
-        let why = "the RocketCluster needs spec.security.authentication";
-        warnings.push(format!("the user {user} is not created: {why}"));
-    }
-    Ok(ClusterManifest {
-        object_problems,
-        topics_groups_and_users: topics,
-        secrets,
-        resource: value,
-        cluster,
-        console,
-        warnings,
-    })
 }
 
 /// All objects of a file.
@@ -283,7 +339,8 @@ pub(crate) fn objects(text: &str) -> Result<Vec<Value>, YamlError> {
     Ok(documents.flat_map(items).collect())
 }
 
-/// The objects of a list, as `kubectl get -o yaml` writes it, or the object itself.
+/// Unpacks a `List`, as written by `kubectl get -o yaml`, into its items. Any other document is
+/// returned as the only item.
 fn items(mut document: Value) -> Vec<Value> {
     match document["items"].take() {
         Value::Array(items) if document["kind"] == "List" => items,
@@ -295,8 +352,8 @@ fn items(mut document: Value) -> Vec<Value> {
     }
 }
 
-/// Removes fields without a value, which templates print. The API server does the same, because no
-/// field is nullable in the definition.
+/// Removes null fields, which templates often produce. The API server does the same, because no
+/// field of the CRD is nullable.
 fn strip_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -316,6 +373,7 @@ fn check_broker_config(
 ) -> Result<(), ManifestProblems> {
     use config::broker::{BrokerConfig, ConfigError, ConfigValueOrigin, KEYS, SetConfigKeyOutcome};
     const PATH: &str = "spec.broker.config";
+
     let mut config = BrokerConfig::default();
     let source = || ConfigValueOrigin::Flag(PATH);
     for (key, value) in &cluster.broker.config {
@@ -332,7 +390,8 @@ fn check_broker_config(
             Err(e) => return Err(ManifestProblems::one(format!("{PATH}: {e}"))),
         }
     }
-    // An IP address needs no DNS.
+
+    // Check the keys in combination. Setting an IP address avoids a DNS lookup.
     config
         .set(source(), "brokerIP1", "127.0.0.1")
         .and_then(|_| BrokerSettings::new(config))
@@ -361,25 +420,27 @@ fn check_name_server_config(
     Ok(())
 }
 
-fn unknown_key<'a>(path: &str, key: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let near = config::properties::suggest_key(key, known);
-    let hint = near
+fn unknown_key<'a>(path: &str, key: &str, valid_keys: impl Iterator<Item = &'a str>) -> String {
+    let suggestion = config::properties::suggest_key(key, valid_keys);
+    let hint = suggestion
         .map(|n| format!("; did you mean {n}?"))
         .unwrap_or_default();
     format!("{path}: unknown key {key} is ignored{hint}")
 }
 
-/// Checks an object with the schema and the rules of its definition.
+/// Validates an object against the schema and the CEL rules of its CRD.
 fn validate_against_crd(object: &Value, old: Option<&Value>) -> Result<(), ManifestProblems> {
     let kind = object["kind"].as_str().unwrap_or_default();
     let schema = schema(kind).ok_or_else(|| {
         ManifestProblems::one(format!("the built-in definition of {kind} cannot be read"))
     })?;
+
     let mut problems = Vec::new();
     check_shape(schema, object, "", &mut problems);
     if !problems.is_empty() {
         return Err(ManifestProblems(problems));
     }
+
     let checked = kube_cel::Validator::new().validate(schema, object, old);
     checked.map_err(|errors| {
         ManifestProblems::all(errors.iter().map(|e| prefixed(&e.field_path, &e.message)))
@@ -402,131 +463,180 @@ fn prefixed(path: &str, message: &str) -> String {
     }
 }
 
-/// Checks the parts of a schema that a RocketCluster uses: types, unknown and missing fields,
-/// enums, bounds.
+/// Validates `value` against the schema features that our CRDs use: types, enums, bounds, patterns,
+/// and unknown or missing fields. `path` is the position of `value` in its object.
 fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<String>) {
     if value.is_null() {
         return;
     }
-    let wanted = schema["type"].as_str();
-    let fits = match wanted {
-        Some("object") => value.is_object(),
-        Some("array") => value.is_array(),
-        Some("string") => value.is_string(),
-        Some("integer") => value.is_i64() || value.is_u64(),
-        Some("number") => value.is_number(),
-        Some("boolean") => value.is_boolean(),
-        _ => true,
-    };
-    let mut complain = |text: String| problems.push(prefixed(path, &text));
-    if !fits && let Some(wanted) = wanted {
-        let article = if matches!(wanted, "object" | "array" | "integer") {
-            "an"
-        } else {
-            "a"
-        };
-        return complain(
-            match schema["pattern"].as_str().and_then(patterns::meaning) {
-                Some(meaning) => format!("expected a string with {meaning}, found {value}"),
-                None => format!("expected {article} {wanted}, found {value}"),
-            },
-        );
+
+    // After a wrong type or enum value, further checks would only add noise.
+    if let Some(problem) = type_problem(schema, value).or_else(|| enum_problem(schema, value)) {
+        problems.push(prefixed(path, &problem));
+        return;
     }
-    if let Some(allowed) = schema["enum"].as_array().filter(|a| !a.contains(value)) {
-        let list: Vec<String> = allowed
-            .iter()
-            .map(|a| a.as_str().map_or_else(|| a.to_string(), str::to_owned))
-            .collect();
-        return complain(format!(
-            "expected one of {}, found {value}",
-            list.join(", ")
-        ));
-    }
-    if let Some(number) = value.as_f64() {
-        if let Some(least) = schema["minimum"].as_f64().filter(|least| number < *least) {
-            complain(format!("must be at least {least}, found {value}"));
-        }
-        if let Some(most) = schema["maximum"].as_f64().filter(|most| number > *most) {
-            complain(format!("must be at most {most}, found {value}"));
-        }
-    }
-    if let Some(text) = value.as_str() {
-        let length = text.chars().count() as u64;
-        if schema["minLength"].as_u64().is_some_and(|m| length < m) {
-            complain("must not be empty".to_owned());
-        }
-        if schema["maxLength"].as_u64().is_some_and(|m| length > m) {
-            complain(format!(
-                "may have at most {} characters",
-                schema["maxLength"]
-            ));
-        }
-        if let Some(pattern) = schema["pattern"].as_str() {
-            match regex::Regex::new(pattern) {
-                Ok(regex) if regex.is_match(text) => {}
-                Ok(_) => {
-                    let meaning = patterns::meaning(pattern).unwrap_or(pattern);
-                    complain(format!("expected {meaning}, found {value}"));
-                }
-                Err(error) => complain(format!("the built-in pattern cannot be read: {error}")),
-            }
-        }
-    }
+
+    check_bounds(schema, value, path, problems);
+    check_string(schema, value, path, problems);
     if let Some(fields) = value.as_object() {
-        let known = schema["properties"].as_object();
-        for required in schema["required"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-        {
-            if fields.get(required).is_none_or(Value::is_null) {
-                complain(format!("{required} is missing"));
-            }
-        }
-        let open = known.is_none() || schema["x-kubernetes-preserve-unknown-fields"] == true;
-        for (name, field) in fields {
-            let inner = if path.is_empty() {
-                name.clone()
-            } else {
-                format!("{path}.{name}")
-            };
-            // These fields belong to every Kubernetes object and are not in the schema of a kind.
-            let common = path.is_empty()
-                && matches!(name.as_str(), "apiVersion" | "kind" | "metadata" | "status");
-            if common
-                || open
-                    && known.is_none_or(|k| !k.contains_key(name))
-                    && !schema["additionalProperties"].is_object()
-            {
-                continue;
-            }
-            if let Some(schema) = known.and_then(|k| k.get(name)) {
-                check_shape(schema, field, &inner, problems);
-            } else if schema["additionalProperties"].is_object() {
-                check_shape(&schema["additionalProperties"], field, &inner, problems);
-            } else {
-                let near = config::properties::suggest_key(
-                    name,
-                    known.into_iter().flat_map(|k| k.keys().map(String::as_str)),
-                );
-                let replaced = REPLACED_FIELDS.iter().find(|(old, _)| *old == inner);
-                let hint = replaced
-                    .map(|(_, new)| format!("; use {new}"))
-                    .or_else(|| near.map(|n| format!("; did you mean {n}?")))
-                    .unwrap_or_default();
-                problems.push(prefixed(path, &format!("unknown field {name}{hint}")));
-            }
-        }
+        check_fields(schema, fields, path, problems);
     }
     for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-        check_shape(
-            &schema["items"],
-            item,
-            &format!("{path}[{index}]"),
-            problems,
-        );
+        let item_path = format!("{path}[{index}]");
+        check_shape(&schema["items"], item, &item_path, problems);
     }
+}
+
+/// Describes the mismatch if `value` does not have the schema's type.
+fn type_problem(schema: &Value, value: &Value) -> Option<String> {
+    let expected = schema["type"].as_str()?;
+    let (has_type, article) = match expected {
+        "object" => (value.is_object(), "an"),
+        "array" => (value.is_array(), "an"),
+        "integer" => (value.is_i64() || value.is_u64(), "an"),
+        "string" => (value.is_string(), "a"),
+        "number" => (value.is_number(), "a"),
+        "boolean" => (value.is_boolean(), "a"),
+        _ => return None,
+    };
+    if has_type {
+        return None;
+    }
+
+    Some(
+        match schema["pattern"].as_str().and_then(patterns::meaning) {
+            Some(meaning) => format!("expected a string with {meaning}, found {value}"),
+            None => format!("expected {article} {expected}, found {value}"),
+        },
+    )
+}
+
+/// Lists the allowed values if the schema is an enum that does not include `value`.
+fn enum_problem(schema: &Value, value: &Value) -> Option<String> {
+    let allowed = schema["enum"].as_array()?;
+    if allowed.contains(value) {
+        return None;
+    }
+
+    let names: Vec<String> = allowed
+        .iter()
+        .map(|a| a.as_str().map_or_else(|| a.to_string(), str::to_owned))
+        .collect();
+    Some(format!(
+        "expected one of {}, found {value}",
+        names.join(", ")
+    ))
+}
+
+/// Checks the minimum and maximum, if `value` is a number.
+fn check_bounds(schema: &Value, value: &Value, path: &str, problems: &mut Vec<String>) {
+    let Some(number) = value.as_f64() else {
+        return;
+    };
+    let mut report = |problem: String| problems.push(prefixed(path, &problem));
+
+    if let Some(min) = schema["minimum"].as_f64()
+        && number < min
+    {
+        report(format!("must be at least {min}, found {value}"));
+    }
+    if let Some(max) = schema["maximum"].as_f64()
+        && number > max
+    {
+        report(format!("must be at most {max}, found {value}"));
+    }
+}
+
+/// Checks the length and pattern, if `value` is a string.
+fn check_string(schema: &Value, value: &Value, path: &str, problems: &mut Vec<String>) {
+    let Some(text) = value.as_str() else {
+        return;
+    };
+    let mut report = |problem: String| problems.push(prefixed(path, &problem));
+
+    let length = text.chars().count() as u64;
+    if schema["minLength"].as_u64().is_some_and(|min| length < min) {
+        report("must not be empty".to_owned());
+    }
+    if let Some(max) = schema["maxLength"].as_u64()
+        && length > max
+    {
+        report(format!("may have at most {max} characters"));
+    }
+
+    if let Some(pattern) = schema["pattern"].as_str() {
+        match regex::Regex::new(pattern) {
+            Ok(regex) if regex.is_match(text) => {}
+            Ok(_) => {
+                let meaning = patterns::meaning(pattern).unwrap_or(pattern);
+                report(format!("expected {meaning}, found {value}"));
+            }
+            Err(error) => report(format!("the built-in pattern cannot be read: {error}")),
+        }
+    }
+}
+
+/// Reports the missing and unknown fields of an object, and validates its other fields.
+fn check_fields(
+    schema: &Value,
+    fields: &Map<String, Value>,
+    path: &str,
+    problems: &mut Vec<String>,
+) {
+    let required_fields = schema["required"].as_array().into_iter().flatten();
+    for name in required_fields.filter_map(Value::as_str) {
+        if fields.get(name).is_none_or(Value::is_null) {
+            problems.push(prefixed(path, &format!("{name} is missing")));
+        }
+    }
+
+    let properties = schema["properties"].as_object();
+    let allows_unknown_fields =
+        properties.is_none() || schema["x-kubernetes-preserve-unknown-fields"] == true;
+    for (name, field) in fields {
+        // These fields belong to every Kubernetes object and are not in the schema of a kind.
+        if path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind" | "metadata" | "status")
+        {
+            continue;
+        }
+
+        let field_path = if path.is_empty() {
+            name.clone()
+        } else {
+            format!("{path}.{name}")
+        };
+        if let Some(field_schema) = properties.and_then(|properties| properties.get(name)) {
+            check_shape(field_schema, field, &field_path, problems);
+        } else if schema["additionalProperties"].is_object() {
+            check_shape(
+                &schema["additionalProperties"],
+                field,
+                &field_path,
+                problems,
+            );
+        } else if !allows_unknown_fields {
+            let hint = unknown_field_hint(name, &field_path, properties);
+            problems.push(prefixed(path, &format!("unknown field {name}{hint}")));
+        }
+    }
+}
+
+/// Suggests what to write instead of an unknown field. The result is empty or begins with `; `.
+fn unknown_field_hint(
+    name: &str,
+    field_path: &str,
+    properties: Option<&Map<String, Value>>,
+) -> String {
+    if let Some((_, replacement)) = REPLACED_FIELDS.iter().find(|(old, _)| *old == field_path) {
+        return format!("; use {replacement}");
+    }
+
+    let valid_names = properties
+        .into_iter()
+        .flat_map(|p| p.keys().map(String::as_str));
+    config::properties::suggest_key(name, valid_names)
+        .map(|suggestion| format!("; did you mean {suggestion}?"))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -814,7 +924,7 @@ mod tests {
         for own in ["admin", "rocketcluster", "rocketcluster-2"] {
             let problem = problem(&with(own, secured));
             assert!(
-                problem.contains("users of the RocketCluster itself"),
+                problem.contains("reserved for the RocketCluster itself"),
                 "{own}: {problem}"
             );
         }
@@ -894,8 +1004,8 @@ mod tests {
         assert_eq!(problem(&list), "none");
     }
 
-    /// A spec in which every optional field is `null`, and likewise the fields of the named
-    /// objects.
+    /// Builds a spec in which every optional field is `null`. The objects named in `with_fields`
+    /// are present instead, with all their own fields `null`.
     fn empty(schema: &Value, with_fields: &[&str]) -> Value {
         let required = schema["required"].as_array().cloned().unwrap_or_default();
         schema["properties"]

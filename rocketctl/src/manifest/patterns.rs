@@ -1,4 +1,4 @@
-//! What the patterns of the schemas ask for, in words.
+//! Plain-language descriptions of the regular expressions in the CRD schemas.
 
 const MEANINGS: &[(&str, &str)] = &[
     (
@@ -46,7 +46,7 @@ const MEANINGS: &[(&str, &str)] = &[
     ),
     (
         r"^[a-z][-a-z0-9]*-$",
-        "lower-case letters, digits and '-', from a letter to a final '-', such as shop-",
+        "lower-case letters, digits and '-', starting with a letter and ending with '-', such as shop-",
     ),
     (
         r"^[%|a-zA-Z0-9_-]+$",
@@ -54,7 +54,7 @@ const MEANINGS: &[(&str, &str)] = &[
     ),
     (
         r"^[%|a-zA-Z0-9_-]*[*]?$",
-        "letters, digits, '-', '_', '%' or '|', perhaps with a final '*'",
+        "letters, digits, '-', '_', '%' or '|', optionally followed by '*'",
     ),
     (
         r"^([*]|(Topic|Group|Cluster):[%|a-zA-Z0-9_-]*[*]?)$",
@@ -74,10 +74,10 @@ const MEANINGS: &[(&str, &str)] = &[
     ),
 ];
 
-/// The words after "expected".
+/// Describes what a pattern accepts, in words that can follow "expected" in an error message.
 pub(super) fn meaning(pattern: &str) -> Option<&'static str> {
-    let found = MEANINGS.iter().find(|(known, _)| *known == pattern);
-    found.map(|(_, meaning)| *meaning)
+    let entry = MEANINGS.iter().find(|(candidate, _)| *candidate == pattern);
+    entry.map(|(_, meaning)| *meaning)
 }
 
 #[cfg(test)]

@@ -1,17 +1,17 @@
 //! Reads YAML like `kubectl`, so that a file means the same for both.
 //!
 //! `kubectl` reads YAML 1.1 with the rules of `go.yaml.in/yaml/v2` (its function `resolve`) and
-//! sends JSON: `04` is 4, `0x1F` is 31, `4.0` is 4, `no` is false, and of two equal keys the last
-//! one counts.
+//! sends JSON: `04` is 4, `0x1F` is 31, `4.0` is 4, `no` is false, and the last of two duplicate
+//! keys wins.
 
 use std::collections::HashMap;
 
 use granit_parser::{Event, Parser, ScalarStyle, ScanError, Span, Tag};
 use serde_json::{Map, Number, Value};
 
-/// Limit of values in a file. Values that an alias repeats count each time.
+/// The maximum number of values in a file. Values that an alias repeats are counted each time.
 const MAX_VALUES: usize = 1_000_000;
-/// Limit of nested lists and maps.
+/// The maximum nesting depth of lists and maps.
 const MAX_DEPTH: usize = 100;
 
 /// Why a text cannot be read as YAML. Each message has the line number.
@@ -38,9 +38,9 @@ pub(crate) enum YamlNodeError {
     JoinedObjects,
     #[error("<< takes a map or a list of maps")]
     InvalidMerge,
-    #[error("!!binary is not read here")]
+    #[error("!!binary is not supported")]
     Binary,
-    #[error("{text} is no {tag}")]
+    #[error("{text} is not a valid {tag}")]
     TagMismatch { text: String, tag: String },
     #[error("{0} is a number that JSON cannot express")]
     NotFinite(String),
@@ -52,13 +52,14 @@ impl YamlNodeError {
     }
 }
 
-/// All documents that are not empty.
+/// Parses all non-empty documents of a YAML stream.
 pub(super) fn documents(text: &str) -> Result<Vec<Value>, YamlError> {
     let mut reader = YamlReader {
         events: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
         anchors: HashMap::new(),
         value_count: 0,
     };
+
     let mut documents = Vec::new();
     while let Some((event, span)) = reader.next()? {
         match event {
@@ -92,18 +93,19 @@ where
     }
 
     /// The next node of a list or map; `None` at its end.
-    fn inner(&mut self) -> Result<Option<(Event<'t>, Span)>, YamlError> {
+    fn next_child(&mut self) -> Result<Option<(Event<'t>, Span)>, YamlError> {
         let next = self.next()?;
         Ok(next.filter(|(event, _)| !matches!(event, Event::SequenceEnd | Event::MappingEnd)))
     }
 
     fn value(&mut self, event: Event<'t>, span: Span, depth: usize) -> Result<Value, YamlError> {
         let line = span.start.line();
-        let before = self.value_count;
+        let count_before = self.value_count;
         self.value_count += 1;
         if depth > MAX_DEPTH || self.value_count > MAX_VALUES {
             return Err(YamlNodeError::TooLarge.at(line));
         }
+
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let value = scalar(&text, style, tag.as_deref());
@@ -118,7 +120,7 @@ where
             }
             Event::SequenceStart(_, anchor, _) => {
                 let mut items = Vec::new();
-                while let Some((event, span)) = self.inner()? {
+                while let Some((event, span)) = self.next_child()? {
                     items.push(self.value(event, span, depth + 1)?);
                 }
                 (Value::Array(items), anchor)
@@ -126,8 +128,10 @@ where
             Event::MappingStart(_, anchor, _) => (self.map(depth)?, anchor),
             _ => return Err(YamlNodeError::MissingValue.at(line)),
         };
+
+        // The anchor ID 0 means that the node has no anchor.
         if anchor != 0 {
-            let size = self.value_count - before;
+            let size = self.value_count - count_before;
             self.anchors.insert(anchor, (value.clone(), size));
         }
         Ok(value)
@@ -136,27 +140,34 @@ where
     fn map(&mut self, depth: usize) -> Result<Value, YamlError> {
         let mut fields = Map::new();
         let mut has_kind = false;
-        while let Some((event, span)) = self.inner()? {
+        while let Some((event, span)) = self.next_child()? {
             let line = span.start.line();
-            let merges =
+            let is_merge_key =
                 matches!(&event, Event::Scalar(text, ScalarStyle::Plain, _, None) if text == "<<");
             let key = self.value(event, span, depth + 1)?;
-            let Some((event, span)) = self.inner()? else {
+            let Some((event, span)) = self.next_child()? else {
                 return Err(YamlNodeError::MissingValue.at(line));
             };
             let value = self.value(event, span, depth + 1)?;
-            if merges {
+
+            if is_merge_key {
                 merge(&mut fields, value).map_err(|e| e.at(line))?;
                 continue;
             }
+
             let key = match key {
                 Value::String(key) => key,
                 Value::Number(_) | Value::Bool(_) => key.to_string(),
                 _ => return Err(YamlNodeError::InvalidKey(key).at(line)),
             };
-            // Otherwise the first object would be dropped without a word.
-            if depth == 0 && key == "kind" && std::mem::replace(&mut has_kind, true) {
-                return Err(YamlNodeError::JoinedObjects.at(line));
+
+            // A second top-level `kind` means that a `---` is missing. The usual rule for duplicate keys
+            // would silently drop the first object.
+            if depth == 0 && key == "kind" {
+                if has_kind {
+                    return Err(YamlNodeError::JoinedObjects.at(line));
+                }
+                has_kind = true;
             }
             fields.insert(key, value);
         }
@@ -164,11 +175,12 @@ where
     }
 }
 
-/// Adds the fields of `<<`: of one map, or of several, where the first one has priority.
+/// Adds the fields of a merge key (`<<`), whose value is a map or a list of maps. In a list,
+/// earlier maps take precedence.
 fn merge(fields: &mut Map<String, Value>, value: Value) -> Result<(), YamlNodeError> {
     let maps = match value {
         Value::Array(maps) => maps,
-        one => vec![one],
+        single_map => vec![single_map],
     };
     for map in maps.into_iter().rev() {
         let Value::Object(map) = map else {
@@ -187,29 +199,31 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, Ya
             Ok(text.into())
         };
     };
-    let wanted = match tag.core_suffix() {
-        Some(wanted @ ("null" | "bool" | "int" | "float")) => wanted,
+
+    let expected_type = match tag.core_suffix() {
+        Some(expected_type @ ("null" | "bool" | "int" | "float")) => expected_type,
         _ if tag.suffix() == "binary" => return Err(YamlNodeError::Binary),
         _ => return Ok(text.into()),
     };
+
     let value = plain(text)?;
-    let fits = match wanted {
+    let has_type = match expected_type {
         "null" => value.is_null(),
         "bool" => value.is_boolean(),
         "int" => value.is_i64(),
         _ => value.is_number(),
     };
-    if fits {
+    if has_type {
         Ok(value)
     } else {
         Err(YamlNodeError::TagMismatch {
             text: text.to_owned(),
-            tag: wanted.to_owned(),
+            tag: expected_type.to_owned(),
         })
     }
 }
 
-/// The value of a word without quotes.
+/// Resolves an unquoted scalar to null, a boolean, a number or a string.
 fn plain(text: &str) -> Result<Value, YamlNodeError> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Ok(Value::Null),
@@ -221,27 +235,31 @@ fn plain(text: &str) -> Result<Value, YamlNodeError> {
         }
         _ => {}
     }
+
     let lower = text.to_ascii_lowercase();
     if matches!(lower.as_str(), ".nan" | ".inf" | "+.inf" | "-.inf") {
         return Err(YamlNodeError::NotFinite(text.to_owned()));
     }
+
     let digits: String = match text.as_bytes()[0] {
         b'0'..=b'9' | b'+' | b'-' => text.chars().filter(|c| *c != '_').collect(),
         b'.' => text.to_owned(),
         _ => return Ok(text.into()),
     };
+
     if let Some(number) = parse_integer(&digits) {
         return Ok(i64::try_from(number).map_or_else(|_| float(number as f64), Value::from));
     }
+
+    // Rust also parses words such as `+inf`, so check the characters first.
     let is_float = digits.bytes().any(|b| b.is_ascii_digit())
         && digits
             .bytes()
             .all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
-    let number = digits
-        .parse()
-        .ok()
-        .filter(|n: &f64| is_float && n.is_finite());
-    Ok(number.map_or_else(|| text.into(), float))
+    match digits.parse::<f64>() {
+        Ok(number) if is_float && number.is_finite() => Ok(float(number)),
+        _ => Ok(text.into()),
+    }
 }
 
 /// JSON has only one kind of number, so `4.0` becomes 4.
@@ -254,14 +272,14 @@ fn float(number: f64) -> Value {
     }
 }
 
-/// A 64-bit integer in Go's notation, including `0x1F`, `0b11`, `0o17`, and `017` as an octal
-/// number.
+/// Parses a 64-bit integer in Go's notation, including `0x1F`, `0b11`, `0o17` and the octal `017`.
 fn parse_integer(text: &str) -> Option<i128> {
     let (sign, rest) = match text.as_bytes().first()? {
         b'-' => (-1, &text[1..]),
         b'+' => (1, &text[1..]),
         _ => (1, text),
     };
+
     let lower = rest.to_ascii_lowercase();
     let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)];
     let (digits, radix) = prefixes
@@ -272,6 +290,7 @@ fn parse_integer(text: &str) -> Option<i128> {
     if !digits.bytes().all(|b| b.is_ascii_alphanumeric()) {
         return None;
     }
+
     let number = sign * i128::from_str_radix(digits, radix).ok()?;
     (i128::from(i64::MIN)..=i128::from(u64::MAX))
         .contains(&number)

@@ -1,4 +1,4 @@
-//! Commands for the accounts of `plain_acl.yml`, which the tools of 4.9 have.
+//! Commands for the accounts in `plain_acl.yml`, as in the `mqadmin` of RocketMQ 4.9.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::{BROKER, MqadminCommand, MqadminCommandContext, MqadminOptionSpec, required, value};
 
-/// Each broker has files of its own, so slaves get the change, too.
+/// The `-c` option. It includes slaves, because each broker has its own ACL files.
 const CLUSTER: MqadminOptionSpec = value('c', "clusterName", "Every broker of this cluster");
 const ACCOUNT: MqadminOptionSpec = required('a', "accessKey", "Name of the account");
 
@@ -72,7 +72,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         "clusterAclConfigVersion",
         "The versions of the files with accounts",
         &[BROKER, CLUSTER],
-        |call| Box::pin(versions(call)),
+        |call| Box::pin(show_versions(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
 ];
@@ -90,35 +90,35 @@ const VERSIONS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-/// The broker of the option, or all brokers of the cluster.
+/// The address given with `--brokerAddr`, or else those of all brokers of `--clusterName`.
 pub(super) async fn brokers(call: &MqadminCommandContext) -> Result<Vec<String>> {
     if let Some(address) = call.get("brokerAddr") {
         return Ok(vec![address.to_owned()]);
     }
+
     let cluster = call.require("clusterName");
     let info = call.admin.cluster_info().await?;
-    let of_cluster = info
+    let addresses: Vec<String> = info
         .broker_addr_table
         .values()
-        .filter(|b| b.cluster == cluster);
-    let found: Vec<String> = of_cluster
+        .filter(|broker| broker.cluster == cluster)
         .flat_map(|broker| broker.broker_addrs.values().cloned())
         .collect();
-    if found.is_empty() {
+    if addresses.is_empty() {
         bail!("cluster {cluster} has no broker now");
     }
-    Ok(found)
+    Ok(addresses)
 }
 
-/// Sends a request to each broker, and tells each success.
+/// Sends a request to each selected broker, and prints a line with `action` for each success.
 async fn for_each_broker(
     call: &MqadminCommandContext,
     request: RemotingCommand,
-    done: &str,
+    action: &str,
 ) -> Result<()> {
     for address in brokers(call).await? {
         call.admin.call(&address, request.clone()).await?;
-        say!("{done} to {address} success.");
+        say!("{action} to {address} success.");
     }
     Ok(())
 }
@@ -139,42 +139,44 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
         "topicPerms": list("topicPerms"),
         "groupPerms": list("groupPerms"),
     });
-    let request = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG);
-    let request = request.with_body(account.to_string());
+
+    let request = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG)
+        .with_body(account.to_string());
     for_each_broker(&call, request, "create or update plain access config").await
 }
 
 async fn delete(call: MqadminCommandContext) -> Result<()> {
     let key = call.require("accessKey");
-    let request = RemotingCommand::request(request_code::DELETE_ACL_CONFIG);
-    let request = request.with_ext("accessKey", key);
+    let request =
+        RemotingCommand::request(request_code::DELETE_ACL_CONFIG).with_ext("accessKey", key);
     for_each_broker(&call, request, "delete plain access config account").await?;
     say!("account's accesskey is:{key}");
     Ok(())
 }
 
 async fn update_white_list(call: MqadminCommandContext) -> Result<()> {
-    let request = RemotingCommand::request(request_code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG)
+    let mut request = RemotingCommand::request(request_code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG)
         .with_ext(
             "globalWhiteAddrs",
             call.require("globalWhiteRemoteAddresses"),
         );
-    let request = match call.get("aclFileFullPath") {
-        Some(path) => request.with_ext("aclFileFullPath", path),
-        None => request,
-    };
+    if let Some(path) = call.get("aclFileFullPath") {
+        request = request.with_ext("aclFileFullPath", path);
+    }
     for_each_broker(&call, request, "update global white remote addresses").await
 }
 
-async fn versions(call: MqadminCommandContext) -> Result<()> {
+async fn show_versions(call: MqadminCommandContext) -> Result<()> {
     let mut listing = MqadminTable::new(&VERSIONS);
     for address in brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_ACL_INFO);
         let response = call.admin.call(&address, request).await?;
+        let versions_json = response.ext("allAclFileVersion").unwrap_or("{}");
+        let file_versions: BTreeMap<String, DataVersion> =
+            wire::from_slice(versions_json.as_bytes())?;
+
         let text = |name: &str| json!(response.ext(name).unwrap_or_default());
-        let all = response.ext("allAclFileVersion").unwrap_or("{}");
-        let all: BTreeMap<String, DataVersion> = wire::from_slice(all.as_bytes())?;
-        for (file, version) in all {
+        for (file, version) in file_versions {
             listing.row([
                 text("clusterName"),
                 text("brokerName"),
@@ -185,5 +187,6 @@ async fn versions(call: MqadminCommandContext) -> Result<()> {
             ]);
         }
     }
+
     call.show(&listing)
 }

@@ -30,7 +30,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             BROKER,
             value('c', "clusterName", "Every broker of this cluster"),
         ],
-        |call| Box::pin(status(call)),
+        |call| Box::pin(show_status(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
     MqadminCommand::query(
@@ -40,7 +40,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             BROKER,
             value('c', "clusterName", "Every broker of this cluster"),
         ],
-        |call| Box::pin(config(call)),
+        |call| Box::pin(show_config(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
     MqadminCommand::action(
@@ -87,7 +87,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             value('l', "level", "Only queues that are so many messages behind"),
             value('o', "order", "true: only ordered topics"),
         ],
-        |call| Box::pin(consume_stats(call)),
+        |call| Box::pin(show_consume_stats(call)),
     ),
     MqadminCommand::query(
         "statsAll",
@@ -96,7 +96,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             flag('a', "activeTopic", "Only topics with messages of today"),
             value('t', "topic", "Only this topic"),
         ],
-        |call| Box::pin(stats_all(call)),
+        |call| Box::pin(show_topic_stats(call)),
     ),
     MqadminCommand::query(
         "haStatus",
@@ -106,14 +106,14 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             CLUSTER,
             value('i', "interval", "Show it again after so many seconds"),
         ],
-        |call| Box::pin(replication(call)),
+        |call| Box::pin(show_replication(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
     MqadminCommand::query(
         "getColdDataFlowCtrInfo",
         "How much each group reads from the old part of the log, and how much it may",
         &[BROKER, CLUSTER],
-        |call| Box::pin(cold_reads(call)),
+        |call| Box::pin(show_cold_reads(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
     MqadminCommand::action(
@@ -148,13 +148,15 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     .one_of(&["brokerAddr", "clusterName"]),
 ];
 
-/// The brokers of a cluster: the address of each master with the addresses of its slaves.
-async fn groups(
+/// The replica groups of a cluster: for each, the address of its master (if it has one) and the
+/// addresses of its slaves.
+async fn replica_groups(
     call: &MqadminCommandContext,
     cluster: &str,
 ) -> Result<Vec<(Option<String>, Vec<String>)>> {
-    // This is an error if the cluster does not exist.
+    // Called only to fail if the cluster does not exist.
     call.admin.masters(Some(cluster)).await?;
+
     let info = call.admin.cluster_info().await?;
     let brokers = info
         .broker_addr_table
@@ -168,23 +170,24 @@ async fn groups(
         .collect())
 }
 
-async fn status(call: MqadminCommandContext) -> Result<()> {
-    let mut all = BTreeMap::new();
+async fn show_status(call: MqadminCommandContext) -> Result<()> {
+    let mut stats_by_broker = BTreeMap::new();
     if let Some(address) = call.get("brokerAddr") {
-        all.insert(
+        stats_by_broker.insert(
             address.to_owned(),
             call.admin.broker_runtime_info(address).await?.raw_table,
         );
     } else {
-        for (master, slaves) in groups(&call, call.require("clusterName")).await? {
+        for (master, slaves) in replica_groups(&call, call.require("clusterName")).await? {
             for address in master.into_iter().chain(slaves) {
                 let stats = call.admin.broker_runtime_info(&address).await?.raw_table;
-                all.insert(address, stats);
+                stats_by_broker.insert(address, stats);
             }
         }
     }
-    call.output.show(&all, || {
-        for (address, stats) in &all {
+
+    call.output.show(&stats_by_broker, || {
+        for (address, stats) in &stats_by_broker {
             for (key, value) in stats {
                 match call.get("brokerAddr") {
                     Some(_) => say!("{key:<32}: {value}"),
@@ -195,40 +198,40 @@ async fn status(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-/// The brokers that a command names, each with the title that Apache's tool gives it.
+/// The brokers that `--brokerAddr` or `--clusterName` selects, as (title, address). The title is
+/// the heading that Apache's tool prints for the broker.
 async fn titled_brokers(call: &MqadminCommandContext) -> Result<Vec<(String, String)>> {
-    let mut all = Vec::new();
     if let Some(address) = call.get("brokerAddr") {
-        all.push((address.to_owned(), address.to_owned()));
-    } else {
-        for (master, slaves) in groups(call, call.require("clusterName")).await? {
-            let of = master.as_deref().unwrap_or("NO_MASTER");
-            let titles = slaves
-                .iter()
-                .map(|slave| (format!("My Master: {of}=====Slave: {slave}"), slave.clone()));
-            all.extend(
-                master
-                    .iter()
-                    .map(|master| (format!("Master: {master}"), master.clone())),
-            );
-            all.extend(titles);
+        return Ok(vec![(address.to_owned(), address.to_owned())]);
+    }
+
+    let mut brokers = Vec::new();
+    for (master, slaves) in replica_groups(call, call.require("clusterName")).await? {
+        if let Some(address) = &master {
+            brokers.push((format!("Master: {address}"), address.clone()));
+        }
+        let master_label = master.as_deref().unwrap_or("NO_MASTER");
+        for slave in slaves {
+            let title = format!("My Master: {master_label}=====Slave: {slave}");
+            brokers.push((title, slave));
         }
     }
-    Ok(all)
+    Ok(brokers)
 }
 
-async fn config(call: MqadminCommandContext) -> Result<()> {
-    let mut found = Vec::new();
+async fn show_config(call: MqadminCommandContext) -> Result<()> {
+    let mut configs = Vec::new();
     for (title, address) in titled_brokers(&call).await? {
         let values = call.admin.broker_config(&address).await?.values;
-        found.push((title, address, values));
+        configs.push((title, address, values));
     }
-    let json: BTreeMap<_, _> = found
+
+    let json: BTreeMap<_, _> = configs
         .iter()
         .map(|(_, address, values)| (address, values))
         .collect();
     call.output.show(&json, || {
-        for (title, _, values) in &found {
+        for (title, _, values) in &configs {
             say!("============{title}============");
             for (key, value) in values {
                 say!("{key:<50}=  {value}");
@@ -243,58 +246,71 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
         call.require("key").to_owned(),
         call.require("value").to_owned(),
     )]);
-    let addresses = match call.get("updateAllBroker").and(call.get("clusterName")) {
-        Some(cluster) => groups(&call, cluster)
+    let whole_cluster = if call.get("updateAllBroker").is_some() {
+        call.get("clusterName")
+    } else {
+        None
+    };
+    let addresses = match whole_cluster {
+        Some(cluster) => replica_groups(&call, cluster)
             .await?
             .into_iter()
             .flat_map(|(master, slaves)| master.into_iter().chain(slaves))
             .collect(),
         None => call.masters("brokerAddr", "clusterName").await?,
     };
+
     for address in addresses {
         let remark = call.admin.update_broker_config(&address, &changes).await?;
         say!("update broker config success, {address}");
-        // For example, that the key was changed in memory only.
-        remark
-            .iter()
-            .filter(|remark| !remark.is_empty())
-            .for_each(|remark| eprintln!("{remark}"));
+        // A remark may say, for example, that the key was changed in memory only.
+        if let Some(remark) = remark
+            && !remark.is_empty()
+        {
+            eprintln!("{remark}");
+        }
     }
     Ok(())
 }
 
-async fn cold_reads(call: MqadminCommandContext) -> Result<()> {
-    let mut found = Vec::new();
+async fn show_cold_reads(call: MqadminCommandContext) -> Result<()> {
+    let mut reports = Vec::new();
     for (title, address) in titled_brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
         let response = call.admin.call(&address, request).await?;
         let mut info: Value = serde_json::from_slice(&response.body)?;
-        let groups = info["runtimeTable"].as_object_mut();
-        for group in groups.into_iter().flat_map(|groups| groups.values_mut()) {
-            for (ms, text) in [
-                ("lastColdReadTimeMills", "lastColdReadTimeFormat"),
-                ("createTimeMills", "createTimeFormat"),
-            ] {
-                let Some(group) = group.as_object_mut() else {
-                    continue;
-                };
-                if let Some(at) = group.remove(ms).and_then(|at| at.as_i64()) {
-                    group.insert(text.to_owned(), java::seconds(at).into());
-                }
-            }
-        }
-        found.push((title, address, info));
+        format_cold_read_times(&mut info);
+        reports.push((title, address, info));
     }
-    let json: BTreeMap<_, _> = found
+
+    let json: BTreeMap<_, _> = reports
         .iter()
         .map(|(_, address, info)| (address, info))
         .collect();
     call.output.show(&json, || {
-        for (title, _, info) in &found {
+        for (title, _, info) in &reports {
             say!(" ============{title}============");
             say!("{info:#}");
         }
     })
+}
+
+/// Replaces the timestamps of each group in a cold-read report by formatted local times, under the
+/// keys that Apache's tool prints.
+fn format_cold_read_times(report: &mut Value) {
+    let Some(groups) = report["runtimeTable"].as_object_mut() else {
+        return;
+    };
+    for group in groups.values_mut().filter_map(Value::as_object_mut) {
+        for (ms_key, text_key) in [
+            ("lastColdReadTimeMills", "lastColdReadTimeFormat"),
+            ("createTimeMills", "createTimeFormat"),
+        ] {
+            if let Some(ms) = group.remove(ms_key).and_then(|value| value.as_i64()) {
+                group.insert(text_key.to_owned(), java::seconds(ms).into());
+            }
+        }
+    }
 }
 
 async fn set_cold_reads(call: MqadminCommandContext) -> Result<()> {
@@ -312,8 +328,8 @@ async fn set_cold_reads(call: MqadminCommandContext) -> Result<()> {
 async fn remove_cold_reads(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("consumerGroup");
     for address in call.masters("brokerAddr", "clusterName").await? {
-        let request = RemotingCommand::request(request_code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG);
-        let request = request.with_body(group.to_owned());
+        let request = RemotingCommand::request(request_code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG)
+            .with_body(group.to_owned());
         call.admin.call(&address, request).await?;
         say!("remove broker cold read threshold success, {address}");
     }
@@ -325,6 +341,7 @@ async fn set_read_ahead(call: MqadminCommandContext) -> Result<()> {
     if !matches!(mode, "0" | "1") {
         bail!("--commitLogReadAheadMode {mode}: expected 0 (read ahead) or 1 (do not)");
     }
+
     for (title, address) in titled_brokers(&call).await? {
         let request = RemotingCommand::request(request_code::SET_COMMITLOG_READ_MODE)
             .with_ext("READ_AHEAD_MODE", mode);
@@ -345,7 +362,7 @@ enum MqadminCleanupTarget {
     CommitLog,
 }
 
-async fn clean(call: MqadminCommandContext, work: MqadminCleanupTarget) -> Result<()> {
+async fn clean(call: MqadminCommandContext, target: MqadminCleanupTarget) -> Result<()> {
     let addresses = match call.get("brokerAddr") {
         Some(address) => vec![address.to_owned()],
         None => call
@@ -355,8 +372,9 @@ async fn clean(call: MqadminCommandContext, work: MqadminCleanupTarget) -> Resul
             .into_values()
             .collect(),
     };
+
     for address in addresses {
-        match work {
+        match target {
             MqadminCleanupTarget::ConsumeQueues => {
                 call.admin.clean_expired_consume_queue(&address).await?
             }
@@ -366,6 +384,7 @@ async fn clean(call: MqadminCommandContext, work: MqadminCleanupTarget) -> Resul
             }
         }
     }
+
     say!("success");
     Ok(())
 }
@@ -385,21 +404,22 @@ const PROGRESS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn consume_stats(call: MqadminCommandContext) -> Result<()> {
-    let level: i64 = call.number("level")?.unwrap_or(0);
-    let patience = Duration::from_millis(call.number("timeoutMillis")?.unwrap_or(50_000));
-    let admin = call.admin.clone().with_timeout(patience);
-    let ordered = call.parse_bool("order").unwrap_or(false);
-    let found = admin
-        .broker_consume_stats(call.require("brokerAddr"), ordered)
+async fn show_consume_stats(call: MqadminCommandContext) -> Result<()> {
+    let min_lag: i64 = call.number("level")?.unwrap_or(0);
+    let timeout = Duration::from_millis(call.number("timeoutMillis")?.unwrap_or(50_000));
+    let admin = call.admin.clone().with_timeout(timeout);
+    let only_ordered = call.parse_bool("order").unwrap_or(false);
+    let report = admin
+        .broker_consume_stats(call.require("brokerAddr"), only_ordered)
         .await?;
+
     let mut listing = MqadminTable::new(&PROGRESS);
-    for (group, stats) in found.consume_stats_list.iter().flatten() {
+    for (group, stats) in report.consume_stats_list.iter().flatten() {
         for (queue, offsets) in stats.iter().flat_map(|stats| stats.offset_table.iter()) {
             let diff = offsets.broker_offset
                 - offsets.consumer_offset
                 - offsets.filtered_count.unwrap_or(0);
-            if diff < level || offsets.last_timestamp <= 0 {
+            if diff < min_lag || offsets.last_timestamp <= 0 {
                 continue;
             }
             listing.row([
@@ -414,10 +434,11 @@ async fn consume_stats(call: MqadminCommandContext) -> Result<()> {
             ]);
         }
     }
-    let json = json!({"diffTotal": found.total_diff, "queues": listing.json()});
+
+    let json = json!({"diffTotal": report.total_diff, "queues": listing.json()});
     call.output.show(&json, || {
         crate::output::print(&listing.text());
-        say!("\nDiff Total: {}", found.total_diff);
+        say!("\nDiff Total: {}", report.total_diff);
     })
 }
 
@@ -435,95 +456,106 @@ const RATES: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-/// The messages per second, and the messages of the last day, from all masters.
-async fn rate(
+/// Sums the statistic `name` for `key` over `masters`. Returns the messages per second and the
+/// number of messages in the last day. A master that fails is reported on standard error and
+/// skipped.
+async fn sum_traffic(
     call: &MqadminCommandContext,
     masters: &[String],
     name: &str,
     key: &str,
 ) -> (f64, i64) {
     let mut tps = 0.0;
-    let mut day = 0;
+    let mut day_count = 0;
     for address in masters {
-        let found = match call.admin.broker_stats(address, name, key).await {
-            Ok(found) => found,
+        let stats = match call.admin.broker_stats(address, name, key).await {
+            Ok(stats) => stats,
             Err(error) => {
                 eprintln!("mqadmin: {error}");
                 continue;
             }
         };
-        tps += found.stats_minute.tps;
-        let sums = [&found.stats_day, &found.stats_hour, &found.stats_minute].map(|item| item.sum);
-        day += sums.into_iter().find(|sum| *sum != 0).unwrap_or(0);
+
+        tps += stats.stats_minute.tps;
+
+        // Use the longest period that has a count: a recently started broker has none for the day.
+        let sums = [&stats.stats_day, &stats.stats_hour, &stats.stats_minute].map(|item| item.sum);
+        day_count += sums.into_iter().find(|sum| *sum != 0).unwrap_or(0);
     }
-    (tps, day)
+    (tps, day_count)
 }
 
-async fn stats_all(call: MqadminCommandContext) -> Result<()> {
-    let mut listing = MqadminTable::new(&RATES);
-    let only = call.get("topic");
-    let active = call.has("activeTopic");
+async fn show_topic_stats(call: MqadminCommandContext) -> Result<()> {
+    let selected_topic = call.get("topic");
     let topics = call.admin.topic_list().await?.topic_list;
-    if let Some(name) = only
+    if let Some(name) = selected_topic
         && !topics.contains(name)
     {
         bail!("no broker has the topic {name}");
     }
-    for topic in topics
-        .iter()
-        .filter(|t| !is_retry_or_dlq(t) && only.is_none_or(|only| only == *t))
-    {
-        let Some(route) = call.admin.topic_route(topic).await? else {
-            continue;
-        };
-        let masters: Vec<String> = route
-            .broker_datas
-            .iter()
-            .filter_map(|b| b.broker_addrs.get(&MASTER_ID).cloned())
-            .collect();
-        let (in_tps, in_day) = rate(&call, &masters, "TOPIC_PUT_NUMS", topic).await;
-        let groups = groups_of(&call, &route, topic).await?;
-        if groups.is_empty() && (!active || in_day > 0) {
-            listing.row([
-                json!(topic),
-                json!(""),
-                json!(0),
-                json!(in_tps),
-                json!(""),
-                json!(in_day),
-                json!("NO_CONSUMER"),
-            ]);
-        }
-        for group in groups {
-            let (out_tps, out_day) = rate(
-                &call,
-                &masters,
-                "GROUP_GET_NUMS",
-                &format!("{topic}@{group}"),
-            )
-            .await;
-            if active && in_day <= 0 && out_day <= 0 {
-                continue;
-            }
-            let left = consumer_lag(
-                &call
-                    .admin
-                    .group_stats(&group, Some(topic))
-                    .await?
-                    .unwrap_or_default(),
-            );
-            listing.row([
-                json!(topic),
-                json!(group),
-                json!(left),
-                json!(in_tps),
-                json!(out_tps),
-                json!(in_day),
-                json!(out_day),
-            ]);
+
+    let mut listing = MqadminTable::new(&RATES);
+    for topic in &topics {
+        let is_selected = selected_topic.is_none_or(|name| name == topic.as_str());
+        if is_selected && !is_retry_or_dlq(topic) {
+            add_topic_rows(&call, topic, &mut listing).await?;
         }
     }
     call.show(&listing)
+}
+
+/// Adds the `statsAll` rows of a topic: one for each consumer group, or a single row if the topic
+/// has no consumers.
+async fn add_topic_rows(
+    call: &MqadminCommandContext,
+    topic: &str,
+    listing: &mut MqadminTable,
+) -> Result<()> {
+    let only_active = call.has("activeTopic");
+    let Some(route) = call.admin.topic_route(topic).await? else {
+        return Ok(());
+    };
+    let masters: Vec<String> = route
+        .broker_datas
+        .iter()
+        .filter_map(|broker| broker.broker_addrs.get(&MASTER_ID).cloned())
+        .collect();
+    let (in_tps, in_day_count) = sum_traffic(call, &masters, "TOPIC_PUT_NUMS", topic).await;
+
+    let groups = groups_of(call, &route, topic).await?;
+    if groups.is_empty() && (!only_active || in_day_count > 0) {
+        listing.row([
+            json!(topic),
+            json!(""),
+            json!(0),
+            json!(in_tps),
+            json!(""),
+            json!(in_day_count),
+            json!("NO_CONSUMER"),
+        ]);
+    }
+
+    for group in groups {
+        let stats_key = format!("{topic}@{group}");
+        let (out_tps, out_day_count) =
+            sum_traffic(call, &masters, "GROUP_GET_NUMS", &stats_key).await;
+        if only_active && in_day_count <= 0 && out_day_count <= 0 {
+            continue;
+        }
+
+        let stats = call.admin.group_stats(&group, Some(topic)).await?;
+        let lag = consumer_lag(&stats.unwrap_or_default());
+        listing.row([
+            json!(topic),
+            json!(group),
+            json!(lag),
+            json!(in_tps),
+            json!(out_tps),
+            json!(in_day_count),
+            json!(out_day_count),
+        ]);
+    }
+    Ok(())
 }
 
 const SLAVES: MqadminTableLayout = MqadminTableLayout {
@@ -539,16 +571,17 @@ const SLAVES: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-fn show_master(address: &str, found: &HARuntimeInfo) {
+fn show_master(address: &str, info: &HARuntimeInfo) {
     say!("\n#MasterAddr\t{address}");
     say!(
         "#MasterCommitLogMaxOffset\t{}",
-        found.master_commit_log_max_offset
+        info.master_commit_log_max_offset
     );
-    say!("#SlaveNum\t{}", found.ha_connection_info.len());
-    say!("#InSyncSlaveNum\t{}", found.in_sync_slave_nums);
+    say!("#SlaveNum\t{}", info.ha_connection_info.len());
+    say!("#InSyncSlaveNum\t{}", info.in_sync_slave_nums);
+
     let mut listing = MqadminTable::new(&SLAVES);
-    for slave in &found.ha_connection_info {
+    for slave in &info.ha_connection_info {
         listing.row([
             json!(slave.addr),
             json!(slave.slave_ack_offset),
@@ -561,8 +594,8 @@ fn show_master(address: &str, found: &HARuntimeInfo) {
     crate::output::print(&listing.text());
 }
 
-fn show_slave(found: &HARuntimeInfo) {
-    let slave = &found.ha_client_runtime_info;
+fn show_slave(info: &HARuntimeInfo) {
+    let slave = &info.ha_client_runtime_info;
     say!(
         "\n#MasterAddr\t{}",
         java::format("%s", &[json!(slave.master_addr)])
@@ -577,23 +610,24 @@ fn show_slave(found: &HARuntimeInfo) {
     say!("#MasterFlushOffset\t{}", slave.master_flush_offset);
 }
 
-async fn replication(call: MqadminCommandContext) -> Result<()> {
+async fn show_replication(call: MqadminCommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
-        let mut all = BTreeMap::new();
+        let mut info_by_broker = BTreeMap::new();
         for address in call.masters("brokerAddr", "clusterName").await? {
-            let found = call.admin.ha_status(&address).await?;
-            all.insert(address, found);
+            let info = call.admin.ha_status(&address).await?;
+            info_by_broker.insert(address, info);
         }
-        let json: BTreeMap<&String, Value> = all
+
+        let json: BTreeMap<&String, Value> = info_by_broker
             .iter()
-            .map(|(address, found)| (address, json!(found)))
+            .map(|(address, info)| (address, json!(info)))
             .collect();
         call.output.show(&json, || {
-            for (address, found) in &all {
-                if found.master {
-                    show_master(address, found)
+            for (address, info) in &info_by_broker {
+                if info.master {
+                    show_master(address, info)
                 } else {
-                    show_slave(found)
+                    show_slave(info)
                 }
             }
         })

@@ -7,7 +7,7 @@ use admin::BrokerRuntimeInfo;
 use anyhow::{Result, bail};
 use futures::future::join_all;
 use protocol::body::ClusterInfo;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::java::{self, MqadminTable, MqadminTableLayout};
 use super::produce::{MqadminProducer, filled};
@@ -39,7 +39,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             ),
             value('i', "interval", "Seconds between two rounds (default: 10)"),
         ],
-        |call| Box::pin(round_trips(call)),
+        |call| Box::pin(measure_round_trips(call)),
     ),
 ];
 
@@ -75,12 +75,12 @@ const TOTALS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-/// The response of a broker to request 28.
+/// A broker's response to GET_BROKER_RUNTIME_INFO (28).
 struct BrokerRuntimeStats(BTreeMap<String, String>);
 
 impl BrokerRuntimeStats {
-    fn text(&self, key: &str, otherwise: &str) -> String {
-        self.0.get(key).cloned().unwrap_or(otherwise.to_owned())
+    fn text(&self, key: &str, default: &str) -> String {
+        self.0.get(key).cloned().unwrap_or(default.to_owned())
     }
 
     /// The first number of a value. Rates have three: for 10 seconds, one minute and ten minutes.
@@ -92,8 +92,9 @@ impl BrokerRuntimeStats {
             .unwrap_or(0.0)
     }
 
-    fn load(&self, tps: &str, pools: &[&str]) -> String {
-        let pools: Vec<String> = pools
+    /// The rate under the key `tps_key`, followed by the queue size and the wait time of each thread pool.
+    fn load(&self, tps_key: &str, pools: &[&str]) -> String {
+        let pool_loads: Vec<String> = pools
             .iter()
             .map(|pool| {
                 let size = self.text(&format!("{pool}ThreadPoolQueueSize"), "N");
@@ -101,9 +102,10 @@ impl BrokerRuntimeStats {
                 format!("{size},{wait}ms")
             })
             .collect();
-        format!("{:9.2}({})", self.number(tps), pools.join("|"))
+        format!("{:9.2}({})", self.number(tps_key), pool_loads.join("|"))
     }
 
+    /// The `#Timer(Progress)` column. Its `w` stands for 10,000 messages.
     fn timer(&self) -> String {
         format!(
             "{}-{}({:.1}w, {:.1}, {:.1})",
@@ -116,30 +118,46 @@ impl BrokerRuntimeStats {
     }
 }
 
-/// Cluster, broker name, id and address of every broker of one cluster, or of all.
-fn members(info: &ClusterInfo, only: Option<&str>) -> Result<Vec<(String, String, i64, String)>> {
-    if let Some(name) = only
+/// One broker process of a cluster: a master or a slave.
+struct ClusterMember {
+    cluster: String,
+    broker_name: String,
+    broker_id: i64,
+    address: String,
+}
+
+/// Every broker of `selected_cluster`, or of all clusters if it is `None`.
+fn list_members(info: &ClusterInfo, selected_cluster: Option<&str>) -> Result<Vec<ClusterMember>> {
+    if let Some(name) = selected_cluster
         && !info.cluster_addr_table.contains_key(name)
     {
-        let known: Vec<&str> = info.cluster_addr_table.keys().map(String::as_str).collect();
-        bail!("there is no cluster {name}; there is {}", known.join(", "));
+        let clusters: Vec<&str> = info.cluster_addr_table.keys().map(String::as_str).collect();
+        bail!(
+            "there is no cluster {name}; there is {}",
+            clusters.join(", ")
+        );
     }
+
     let mut members = Vec::new();
-    for (cluster, names) in &info.cluster_addr_table {
-        for data in names
+    for (cluster, broker_names) in &info.cluster_addr_table {
+        if selected_cluster.is_some_and(|name| name != cluster.as_str()) {
+            continue;
+        }
+        let brokers = broker_names
             .iter()
-            .filter_map(|name| info.broker_addr_table.get(name))
-        {
-            if only.is_none_or(|only| only == cluster) {
-                members.extend(data.broker_addrs.iter().map(|(id, address)| {
-                    (
-                        cluster.clone(),
-                        data.broker_name.clone(),
-                        *id,
-                        address.clone(),
-                    )
-                }));
-            }
+            .filter_map(|name| info.broker_addr_table.get(name));
+        for broker in brokers {
+            members.extend(
+                broker
+                    .broker_addrs
+                    .iter()
+                    .map(|(id, address)| ClusterMember {
+                        cluster: cluster.clone(),
+                        broker_name: broker.broker_name.clone(),
+                        broker_id: *id,
+                        address: address.clone(),
+                    }),
+            );
         }
     }
     Ok(members)
@@ -147,65 +165,80 @@ fn members(info: &ClusterInfo, only: Option<&str>) -> Result<Vec<(String, String
 
 async fn list(call: MqadminCommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
-        let info = call.admin.cluster_info().await?;
-        let members = members(&info, call.get("clusterName"))?;
-        let asked = members
+        let cluster_info = call.admin.cluster_info().await?;
+        let members = list_members(&cluster_info, call.get("clusterName"))?;
+        let requests = members
             .iter()
-            .map(|(.., address)| call.admin.broker_runtime_info(address));
-        let responses = join_all(asked).await;
-        let nobody_answered = !responses.is_empty() && responses.iter().all(Result::is_err);
-        let more = call.has("moreStats");
-        let mut listing = MqadminTable::new(if more { &TOTALS } else { &LOAD });
-        let now = java::parse_time("now")?;
-        for ((cluster, name, id, address), response) in members.into_iter().zip(responses) {
+            .map(|member| call.admin.broker_runtime_info(&member.address));
+        let responses = join_all(requests).await;
+        let have_all_failed = !responses.is_empty() && responses.iter().all(Result::is_err);
+
+        let shows_totals = call.has("moreStats");
+        let mut listing = MqadminTable::new(if shows_totals { &TOTALS } else { &LOAD });
+        let now_ms = java::parse_time("now")?;
+        for (member, response) in members.iter().zip(responses) {
+            // A broker that does not respond still gets a row.
             let info = response.unwrap_or_else(|error| {
                 eprintln!("mqadmin: {error}");
                 BrokerRuntimeInfo::default()
             });
-            if more {
-                listing.row([
-                    json!(cluster),
-                    json!(name),
-                    json!(info.put_counts.yesterday.unwrap_or(0)),
-                    json!(info.get_counts.yesterday.unwrap_or(0)),
-                    json!(info.put_counts.today.unwrap_or(0)),
-                    json!(info.get_counts.today.unwrap_or(0)),
-                ]);
-                continue;
+            if shows_totals {
+                listing.row(totals_row(member, &info));
+            } else {
+                listing.row(load_row(member, info, now_ms));
             }
-            let stats = BrokerRuntimeStats(info.raw_table);
-            let age_ms = info.earliest_message_timestamp.map_or(0, |at| now - at);
-            listing.row([
-                json!(cluster),
-                json!(name),
-                json!(id),
-                json!(address),
-                json!(info.version_desc.unwrap_or_default()),
-                json!(stats.load("putTps", &["send"])),
-                json!(stats.load("getTransferredTps", &["pull", "ack"])),
-                json!(stats.timer()),
-                json!(stats.text("pageCacheLockTimeMills", "")),
-                json!(format!("{:.2}", age_ms as f64 / 3_600_000.0)),
-                json!(format!("{:.4}", info.commit_log_disk_ratio.unwrap_or(0.0))),
-                json!(info.is_acting_as_master == Some(true)),
-            ]);
         }
         call.show(&listing)?;
-        if nobody_answered {
-            bail!("no broker has told its load")
-        } else {
-            Ok(())
+
+        if have_all_failed {
+            bail!("no broker has told its load");
         }
+        Ok(())
     })
     .await
 }
 
-async fn round_trips(call: MqadminCommandContext) -> Result<()> {
+/// A broker's row in the [`TOTALS`] table.
+fn totals_row(member: &ClusterMember, info: &BrokerRuntimeInfo) -> [Value; 6] {
+    [
+        json!(member.cluster),
+        json!(member.broker_name),
+        json!(info.put_counts.yesterday.unwrap_or(0)),
+        json!(info.get_counts.yesterday.unwrap_or(0)),
+        json!(info.put_counts.today.unwrap_or(0)),
+        json!(info.get_counts.today.unwrap_or(0)),
+    ]
+}
+
+/// A broker's row in the [`LOAD`] table.
+fn load_row(member: &ClusterMember, info: BrokerRuntimeInfo, now_ms: i64) -> [Value; 12] {
+    let stats = BrokerRuntimeStats(info.raw_table);
+    let age_ms = info.earliest_message_timestamp.map_or(0, |ms| now_ms - ms);
+    [
+        json!(member.cluster),
+        json!(member.broker_name),
+        json!(member.broker_id),
+        json!(member.address),
+        json!(info.version_desc.unwrap_or_default()),
+        json!(stats.load("putTps", &["send"])),
+        json!(stats.load("getTransferredTps", &["pull", "ack"])),
+        json!(stats.timer()),
+        json!(stats.text("pageCacheLockTimeMills", "")),
+        json!(format!("{:.2}", age_ms as f64 / 3_600_000.0)),
+        json!(format!("{:.4}", info.commit_log_disk_ratio.unwrap_or(0.0))),
+        json!(info.is_acting_as_master == Some(true)),
+    ]
+}
+
+async fn measure_round_trips(call: MqadminCommandContext) -> Result<()> {
+    const HEADING_FORMAT: &str = "%-24s  %-24s  %-4s  %-8s  %-8s";
+    const ROW_FORMAT: &str = "%-24s  %-24s  %-8.2f  %-16s  %-16s";
     let amount = call.number("amount")?.unwrap_or(100_u32);
     let size = call.number("size")?.unwrap_or(128);
-    let log = call.parse_bool("print").unwrap_or(false);
-    let room = call.get("machine").unwrap_or("noname");
-    if !log {
+    let prints_log_lines = call.parse_bool("print").unwrap_or(false);
+    let machine = call.get("machine").unwrap_or("noname");
+
+    if !prints_log_lines {
         let titles = [
             "#Cluster Name",
             "#Broker Name",
@@ -215,48 +248,65 @@ async fn round_trips(call: MqadminCommandContext) -> Result<()> {
         ];
         say!(
             "{}",
-            java::format("%-24s  %-24s  %-4s  %-8s  %-8s", &titles.map(|t| json!(t)))
+            java::format(HEADING_FORMAT, &titles.map(|t| json!(t)))
         );
     }
-    let every = call.number("interval")?.unwrap_or(10);
+
+    let interval_seconds = call.number("interval")?.unwrap_or(10);
     let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_clusterRT");
-    repeat(Some(every), async || {
+    repeat(Some(interval_seconds), async || {
         let info = call.admin.cluster_info().await?;
-        let mut members = members(&info, call.get("cluster"))?;
-        members.dedup_by(|a, b| a.1 == b.1);
-        for (cluster, name, ..) in members {
-            let mut failed = 0;
-            let mut spent = 0.0;
-            for number in 0..amount {
-                let began = Instant::now();
-                // Every broker has a topic with the same name as the broker.
-                failed += u32::from(producer.send(&name, &filled(size)).await.is_err());
-                // The time of the first message includes opening the connection.
-                spent += if number == 0 {
-                    0.0
-                } else {
-                    began.elapsed().as_secs_f64() * 1000.0
-                };
-            }
-            let mean = spent / f64::from(amount.saturating_sub(1).max(1));
-            if log {
-                let at = java::seconds(java::parse_time("now")?);
-                say!("{at}|{room}|{cluster}|{name}|{mean:.0}");
+        let mut members = list_members(&info, call.get("cluster"))?;
+        members.dedup_by(|a, b| a.broker_name == b.broker_name);
+
+        for ClusterMember {
+            cluster,
+            broker_name,
+            ..
+        } in members
+        {
+            // Every broker has a topic with the same name as the broker.
+            let (mean_ms, failures) = time_sends(&mut producer, &broker_name, amount, size).await;
+            if prints_log_lines {
+                let time = java::seconds(java::parse_time("now")?);
+                say!("{time}|{machine}|{cluster}|{broker_name}|{mean_ms:.0}");
             } else {
                 let cells = [
                     json!(cluster),
-                    json!(name),
-                    json!(mean),
-                    json!(amount - failed),
-                    json!(failed),
+                    json!(broker_name),
+                    json!(mean_ms),
+                    json!(amount - failures),
+                    json!(failures),
                 ];
-                say!(
-                    "{}",
-                    java::format("%-24s  %-24s  %-8.2f  %-16s  %-16s", &cells)
-                );
+                say!("{}", java::format(ROW_FORMAT, &cells));
             }
         }
         Ok(())
     })
     .await
+}
+
+/// Sends `amount` messages of `size` bytes to a topic. Returns the mean round-trip time in
+/// milliseconds and the number of failures.
+async fn time_sends(
+    producer: &mut MqadminProducer,
+    topic: &str,
+    amount: u32,
+    size: usize,
+) -> (f64, u32) {
+    let mut failures = 0;
+    let mut total_ms = 0.0;
+    for index in 0..amount {
+        let started_at = Instant::now();
+        if producer.send(topic, &filled(size)).await.is_err() {
+            failures += 1;
+        }
+        // The first message is left out of the mean, because it also opens the connection.
+        if index > 0 {
+            total_ms += started_at.elapsed().as_secs_f64() * 1000.0;
+        }
+    }
+
+    let mean_ms = total_ms / f64::from(amount.saturating_sub(1).max(1));
+    (mean_ms, failures)
 }

@@ -115,7 +115,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         "getConsumerConfig",
         "The settings of a consumer group on each broker",
         &[GROUP_NAME],
-        |call| Box::pin(config(call)),
+        |call| Box::pin(show_config(call)),
     ),
     MqadminCommand::query(
         "consumerProgress",
@@ -130,7 +130,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             ),
             ROUTE_OF,
         ],
-        |call| Box::pin(progress(call)),
+        |call| Box::pin(show_progress(call)),
     ),
     MqadminCommand::action(
         "consumerStatus",
@@ -141,13 +141,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             BROKER,
             flag('s', "jstack", "With the stacks of its threads"),
         ],
-        |call| Box::pin(status(call)),
+        |call| Box::pin(show_status(call)),
     ),
     MqadminCommand::query(
         "consumerConnection",
         "The members of a consumer group and what they subscribe to",
         &[GROUP, BROKER],
-        |call| Box::pin(consumers(call)),
+        |call| Box::pin(show_consumers(call)),
     ),
     MqadminCommand::query(
         "producerConnection",
@@ -156,13 +156,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             required('g', "producerGroup", "Producer group"),
             super::TOPIC,
         ],
-        |call| Box::pin(producers(call)),
+        |call| Box::pin(show_producers(call)),
     ),
     MqadminCommand::query(
         "producer",
         "Every producer of a broker",
         &[required('b', "broker", "Broker address, host:port")],
-        |call| Box::pin(all_producers(call)),
+        |call| Box::pin(show_all_producers(call)),
     ),
     MqadminCommand::action(
         "startMonitoring",
@@ -212,6 +212,7 @@ fn group_fields(group: &SubscriptionGroupConfig) -> [(&'static str, Value); 15] 
     ]
 }
 
+/// Upstream's `GroupRetryPolicy.toString`.
 fn retry_policy(policy: &Value) -> String {
     let part = |name: &str, title: &str| match policy.get(name).and_then(Value::as_object) {
         Some(members) => format!("{title}{}", java::map(members).replace(',', ", ")),
@@ -252,10 +253,12 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
             .unwrap_or(true),
         ..defaults
     };
+
     if let Some(policy) = call.get("groupRetryPolicy") {
         group.group_retry_policy = serde_json::from_str(policy)
             .with_context(|| format!("--groupRetryPolicy {policy}: expected a JSON object"))?;
     }
+
     for change in call
         .get("attributes")
         .iter()
@@ -264,37 +267,39 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
         let (name, value) = change.split_once('=').unwrap_or((change, ""));
         group.attributes.insert(name.to_owned(), value.to_owned());
     }
+
     for address in call.masters("brokerAddr", "clusterName").await? {
         call.admin
             .create_subscription_group(&address, &group)
             .await?;
         say!("create subscription group to {address} success.");
     }
-    say!(
-        "SubscriptionGroupConfig{}",
-        java::map(group_fields(&group).map(|(name, value)| (name, java::format("%s", &[value]))))
-    );
+
+    let fields = group_fields(&group).map(|(name, value)| (name, java::format("%s", &[value])));
+    say!("SubscriptionGroupConfig{}", java::map(fields));
     Ok(())
 }
 
 async fn set_mode(call: MqadminCommandContext) -> Result<()> {
-    let mode = SetMessageRequestModeRequestBody {
+    let request = SetMessageRequestModeRequestBody {
         topic: call.require("topicName").to_owned(),
         consumer_group: call.require("groupName").to_owned(),
         mode: call.require("mode").to_owned(),
         pop_share_queue_num: call.number("popShareQueueNum")?.unwrap_or(0),
     };
     for address in call.masters("brokerAddr", "clusterName").await? {
-        call.admin.set_request_mode(&address, &mode).await?;
+        call.admin.set_request_mode(&address, &request).await?;
         say!("set consume mode to {address} success.");
     }
-    let SetMessageRequestModeRequestBody {
-        topic,
-        consumer_group: group,
-        mode,
-        pop_share_queue_num: share,
-    } = mode;
-    say!("topic[{topic}] group[{group}] consume mode[{mode}] popShareQueueNum[{share}]");
+
+    say!(
+        "topic[{}] group[{}] consume mode[{}] popShareQueueNum[{}]",
+        request.topic,
+        request.consumer_group,
+        request.mode,
+        request.pop_share_queue_num
+    );
+
     Ok(())
 }
 
@@ -313,26 +318,31 @@ async fn update_list(call: MqadminCommandContext) -> Result<()> {
 
 async fn delete(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("groupName");
-    let offsets = call.parse_bool("removeOffset").unwrap_or(false);
+    let removes_offsets = call.parse_bool("removeOffset").unwrap_or(false);
+    // `--brokerAddr` takes precedence over `--clusterName`.
+    let selected_cluster = match call.get("brokerAddr") {
+        Some(_) => None,
+        None => call.get("clusterName"),
+    };
+
     for address in call.masters("brokerAddr", "clusterName").await? {
         call.admin
-            .delete_subscription_group(&address, group, offsets)
+            .delete_subscription_group(&address, group, removes_offsets)
             .await?;
-        match call
-            .get("clusterName")
-            .filter(|_| call.get("brokerAddr").is_none())
-        {
+        match selected_cluster {
             Some(cluster) => say!(
                 "delete subscription group [{group}] from broker [{address}] in cluster [{cluster}] success."
             ),
             None => say!("delete subscription group [{group}] from broker [{address}] success."),
         }
     }
-    if let (None, Some(cluster)) = (call.get("brokerAddr"), call.get("clusterName")) {
+
+    // A group that is deleted from the whole cluster also loses its retry and dead-letter topics.
+    if let Some(cluster) = selected_cluster {
         let masters = call.admin.masters(Some(cluster)).await?;
-        for kind in ["%RETRY%", "%DLQ%"] {
+        for prefix in ["%RETRY%", "%DLQ%"] {
             call.admin
-                .delete_topic(masters.values(), &format!("{kind}{group}"), Some(cluster))
+                .delete_topic(masters.values(), &format!("{prefix}{group}"), Some(cluster))
                 .await
                 .into_result()?;
         }
@@ -340,10 +350,10 @@ async fn delete(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn config(call: MqadminCommandContext) -> Result<()> {
+async fn show_config(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("groupName");
     let info = call.admin.cluster_info().await?;
-    let mut found = BTreeMap::new();
+    let mut configs = BTreeMap::new();
     for (name, broker) in &info.broker_addr_table {
         let address = broker
             .broker_addrs
@@ -351,18 +361,19 @@ async fn config(call: MqadminCommandContext) -> Result<()> {
             .next()
             .context("a broker without an address")?;
         if let Some(config) = call.admin.subscription_group(address, group).await? {
-            found.insert((broker.cluster.clone(), name.clone()), config);
+            configs.insert((broker.cluster.clone(), name.clone()), config);
         }
     }
-    if found.is_empty() {
+    if configs.is_empty() {
         bail!("no broker has the consumer group {group}");
     }
-    let json: Vec<Value> = found
+
+    let json: Vec<Value> = configs
         .iter()
         .map(|((cluster, broker), config)| json!({"clusterName": cluster, "brokerName": broker, "config": config}))
         .collect();
     call.output.show(&json, || {
-        for ((cluster, broker), config) in &found {
+        for ((cluster, broker), config) in &configs {
             let line = "=".repeat(29);
             say!("{line}{cluster}:{broker}{line}");
             for (name, value) in group_fields(config) {
@@ -418,91 +429,85 @@ const GROUPS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-/// The offsets of a group. This is an error if no broker knows the group.
+/// The offsets of a group. Fails if no broker knows the group, or if the group has no offsets and
+/// is offline or broadcasts.
 pub(super) async fn consume_stats(
     call: &MqadminCommandContext,
     group: &str,
     topic: Option<&str>,
 ) -> Result<ConsumeStats> {
-    let found = call.admin.group_stats(group, topic).await?;
-    let found = found.with_context(|| format!("no broker knows the consumer group {group}"))?;
-    if found.offset_table.is_empty() {
-        let connection = connection(call, group).await;
-        let connection = connection
+    let stats = call
+        .admin
+        .group_stats(group, topic)
+        .await?
+        .with_context(|| format!("no broker knows the consumer group {group}"))?;
+    if stats.offset_table.is_empty() {
+        let connection = connection(call, group)
+            .await
             .with_context(|| format!("the consumer group {group} has no such offsets"))?;
         if connection.message_model == MessageModel::Broadcasting {
             bail!("the consumers of {group} broadcast, so they store their offsets themselves");
         }
     }
-    Ok(found)
+    Ok(stats)
 }
 
-async fn progress(call: MqadminCommandContext) -> Result<()> {
+async fn show_progress(call: MqadminCommandContext) -> Result<()> {
     let Some(group) = call.get("groupName") else {
-        return groups(call).await;
+        return show_all_groups(call).await;
     };
     let stats = consume_stats(&call, group, call.get("topicName")).await?;
-    let with_clients = call.parse_bool("showClientIP") == Some(true);
-    let readers = if with_clients {
-        queue_owners(&call, group).await?
+    let shows_clients = call.parse_bool("showClientIP") == Some(true);
+    let (layout, owners) = if shows_clients {
+        (&QUEUES_WITH_CLIENTS, queue_owners(&call, group).await?)
     } else {
-        BTreeMap::new()
+        (&QUEUES, BTreeMap::new())
     };
-    let mut listing = MqadminTable::new(if with_clients {
-        &QUEUES_WITH_CLIENTS
-    } else {
-        &QUEUES
-    });
-    let mut diffs = 0;
-    let mut inflights = 0;
+
+    let mut listing = MqadminTable::new(layout);
+    let mut total_lag = 0;
+    let mut total_inflight = 0;
     for (queue, offsets) in stats.offset_table.iter() {
-        let diff =
+        let lag =
             offsets.broker_offset - offsets.consumer_offset - offsets.filtered_count.unwrap_or(0);
-        let pulled = offsets.pull_offset.unwrap_or_default() - offsets.consumer_offset;
-        let inflight = offsets.filtered_count.map_or(pulled, |_| pulled.min(diff));
-        diffs += diff;
-        inflights += inflight;
-        let last = match offsets.last_timestamp {
-            0 => "N/A".to_owned(),
-            at => java::seconds(at),
-        };
-        let topic = json!(queue.topic);
-        let name = json!(queue.broker_name);
-        let id = json!(queue.queue_id);
-        let broker = json!(offsets.broker_offset);
-        let consumer = json!(offsets.consumer_offset);
-        if with_clients {
-            let client = readers.get(queue).map_or("N/A", String::as_str);
-            listing.row([
-                topic,
-                name,
-                id,
-                broker,
-                consumer,
-                json!(client),
-                json!(diff),
-                json!(inflight),
-                json!(last),
-            ]);
-        } else {
-            listing.row([
-                topic,
-                name,
-                id,
-                broker,
-                consumer,
-                json!(diff),
-                json!(inflight),
-                json!(last),
-            ]);
+        let mut inflight = offsets.pull_offset.unwrap_or_default() - offsets.consumer_offset;
+        // The pulled range may include filtered messages, which the lag leaves out.
+        if offsets.filtered_count.is_some() {
+            inflight = inflight.min(lag);
         }
+        total_lag += lag;
+        total_inflight += inflight;
+
+        let last_time = match offsets.last_timestamp {
+            0 => "N/A".to_owned(),
+            ms => java::seconds(ms),
+        };
+        let mut cells = vec![
+            json!(queue.topic),
+            json!(queue.broker_name),
+            json!(queue.queue_id),
+            json!(offsets.broker_offset),
+            json!(offsets.consumer_offset),
+        ];
+        if shows_clients {
+            cells.push(json!(owners.get(queue).map_or("N/A", String::as_str)));
+        }
+        cells.extend([json!(lag), json!(inflight), json!(last_time)]);
+        listing.row(cells);
     }
-    let json = json!({"group": group, "consumeTps": stats.consume_tps, "diffTotal": diffs, "inflightTotal": inflights, "queues": listing.json()});
+
+    let json = json!({
+        "group": group,
+        "consumeTps": stats.consume_tps,
+        "diffTotal": total_lag,
+        "inflightTotal": total_inflight,
+        "queues": listing.json(),
+    });
     call.output.show(&json, || {
         crate::output::print(&listing.text());
         say!("\nConsume TPS: {:.2}", stats.consume_tps);
-        say!("Consume Diff Total: {diffs}");
-        say!("Consume Inflight Total: {inflights}");
+        say!("Consume Diff Total: {total_lag}");
+        say!("Consume Inflight Total: {total_inflight}");
     })
 }
 
@@ -511,57 +516,45 @@ async fn queue_owners(
     call: &MqadminCommandContext,
     group: &str,
 ) -> Result<BTreeMap<MessageQueue, String>> {
-    let mut readers = BTreeMap::new();
+    let mut owners = BTreeMap::new();
     // A group that is offline has no consumers.
     let Some(connection) = connection_if_online(call, group).await? else {
-        return Ok(readers);
+        return Ok(owners);
     };
+
     for member in connection.connection_set {
         let info = running_info(call, group, &member.client_id, false).await?;
         let address = member.client_id.split('@').next().unwrap_or_default();
-        readers.extend(
+        owners.extend(
             info.mq_table
                 .0
                 .into_keys()
                 .map(|queue| (queue, address.to_owned())),
         );
     }
-    Ok(readers)
+    Ok(owners)
 }
 
-async fn groups(call: MqadminCommandContext) -> Result<()> {
+/// `consumerProgress` without `-g`: one row for each group that has a retry topic.
+async fn show_all_groups(call: MqadminCommandContext) -> Result<()> {
     let mut listing = MqadminTable::new(&GROUPS);
     for topic in call.admin.topic_list().await?.topic_list {
         let Some(group) = topic.strip_prefix("%RETRY%") else {
             continue;
         };
+
         let stats = call
             .admin
             .group_stats(group, None)
             .await?
             .unwrap_or_default();
         let connection = connection_if_online(&call, group).await?;
-        let mut kind = "";
-        let mut model = "";
-        let mut version = "OFFLINE".to_owned();
-        if let Some(connection) = &connection {
-            kind = if connection.consume_type == ConsumeType::ConsumeActively {
-                "PULL"
-            } else {
-                "PUSH"
-            };
-            if connection.consume_type == ConsumeType::ConsumePassively {
-                model = connection.message_model.as_str();
-            }
-            version = version_name(
-                connection
-                    .connection_set
-                    .iter()
-                    .map(|c| c.version)
-                    .min()
-                    .unwrap_or_default(),
-            );
-        }
+
+        let (version, kind, model) = match &connection {
+            Some(connection) => describe_consumers(connection),
+            None => ("OFFLINE".to_owned(), "", ""),
+        };
+
         listing.row([
             json!(group),
             json!(connection.map_or(0, |c| c.connection_set.len())),
@@ -575,13 +568,36 @@ async fn groups(call: MqadminCommandContext) -> Result<()> {
     call.show(&listing)
 }
 
-/// Like [`connection_if_online`], for commands that need a consumer.
+/// The `#Version`, `#Type` and `#Model` columns of an online group. The version is that of its
+/// oldest client.
+fn describe_consumers(connection: &ConsumerConnection) -> (String, &'static str, &'static str) {
+    let oldest_version = connection
+        .connection_set
+        .iter()
+        .map(|member| member.version)
+        .min()
+        .unwrap_or_default();
+    let kind = if connection.consume_type == ConsumeType::ConsumeActively {
+        "PULL"
+    } else {
+        "PUSH"
+    };
+    let model = if connection.consume_type == ConsumeType::ConsumePassively {
+        connection.message_model.as_str()
+    } else {
+        ""
+    };
+    (version_name(oldest_version), kind, model)
+}
+
+/// Like [`connection_if_online`], but fails if the group has no connected consumer.
 pub(super) async fn connection(
     call: &MqadminCommandContext,
     group: &str,
 ) -> Result<ConsumerConnection> {
-    let found = connection_if_online(call, group).await?;
-    found.with_context(|| format!("the consumer group {group} is offline, or no broker knows it"))
+    connection_if_online(call, group)
+        .await?
+        .with_context(|| format!("the consumer group {group} is offline, or no broker knows it"))
 }
 
 /// The connected consumers of a group; `None` if it is offline or no broker knows it. One broker is
@@ -593,22 +609,24 @@ pub(super) async fn connection_if_online(
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
         Ok(Some(address)) => vec![address.trim().to_owned()],
         _ => {
-            let Some(retries) = call.admin.topic_route(&format!("%RETRY%{group}")).await? else {
+            let Some(retry_route) = call.admin.topic_route(&format!("%RETRY%{group}")).await?
+            else {
                 return Ok(None);
             };
-            retries
+            retry_route
                 .broker_datas
                 .iter()
                 .map(|broker| &broker.broker_name)
-                .filter_map(|name| select_broker_addr(&retries, name))
+                .filter_map(|name| select_broker_addr(&retry_route, name))
                 .collect()
         }
     };
+
     for address in brokers {
-        if let Some(found) = call.admin.consumer_connection(&address, group).await?
-            && !found.connection_set.is_empty()
+        if let Some(connection) = call.admin.consumer_connection(&address, group).await?
+            && !connection.connection_set.is_empty()
         {
-            return Ok(Some(found));
+            return Ok(Some(connection));
         }
     }
     Ok(None)
@@ -622,10 +640,11 @@ pub(super) async fn running_info(
     client: &str,
     jstack: bool,
 ) -> Result<ConsumerRunningInfo> {
-    let retries = call.admin.require_route(&format!("%RETRY%{group}")).await?;
-    let mut failure = None;
-    for broker in &retries.broker_datas {
-        let Some(address) = select_broker_addr(&retries, &broker.broker_name) else {
+    let retry_route = call.admin.require_route(&format!("%RETRY%{group}")).await?;
+
+    let mut last_error = None;
+    for broker in &retry_route.broker_datas {
+        let Some(address) = select_broker_addr(&retry_route, &broker.broker_name) else {
             continue;
         };
         match call
@@ -634,79 +653,104 @@ pub(super) async fn running_info(
             .await
         {
             Ok(info) => return Ok(info),
-            Err(error) => failure = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(failure.map_or_else(|| anyhow::anyhow!("no broker knows {client}"), Into::into))
+
+    Err(last_error.map_or_else(|| anyhow::anyhow!("no broker knows {client}"), Into::into))
 }
 
-fn report(info: &ConsumerRunningInfo) -> String {
+/// Upstream's `ConsumerRunningInfo.formatString`.
+fn format_running_info(info: &ConsumerRunningInfo) -> String {
     let mut text = "#Consumer Properties#\n".to_owned();
     for (name, value) in &info.properties {
         text += &format!("{name:<40}: {value}\n");
     }
+
     text += "\n\n#Consumer Subscription#\n";
-    for (number, subscription) in info.subscription_set.iter().enumerate() {
+    for (index, subscription) in info.subscription_set.iter().enumerate() {
         text += &format!(
             "{:03} Topic: {:<40} ClassFilter: {:<8} SubExpression: {}\n",
-            number + 1,
+            index + 1,
             subscription.topic,
             subscription.class_filter_mode,
             subscription.sub_string
         );
     }
-    let queue = |queue: &MessageQueue, width: usize, last: &str| {
+
+    text += &format_queue_sections(info);
+    text += &format_rate_section(info);
+
+    if let Some(user_info) = &info.user_consumer_info {
+        text += "\n\n#User Consume Info#\n";
+        for (name, value) in user_info {
+            text += &format!("{name:<40}: {value}\n");
+        }
+    }
+    if let Some(stacks) = &info.jstack {
+        text += &format!("\n\n#Consumer jstack#\n{stacks}");
+    }
+    text
+}
+
+/// The three sections of a consumer's report that have one line for each queue.
+fn format_queue_sections(info: &ConsumerRunningInfo) -> String {
+    let heading = |topic_width: usize, last_title: &str| {
         format!(
-            "{:<width$}  {:<32}  {:<4}  {last}\n",
-            queue.topic, queue.broker_name, queue.queue_id
-        )
-    };
-    let heading = |width: usize, last: &str| {
-        format!(
-            "{:<width$}  {:<32}  {:<4}  {last:<20}\n",
+            "{:<topic_width$}  {:<32}  {:<4}  {last_title:<20}\n",
             "#Topic", "#Broker Name", "#QID"
         )
     };
-    text += &format!("\n\n#Consumer Offset#\n{}", heading(64, "#Consumer Offset"));
-    for (key, state) in info.mq_table.iter() {
-        text += &queue(key, 32, &format!("{:<20}", state.commit_offset));
+    let row = |queue: &MessageQueue, topic_width: usize, last_cell: &str| {
+        format!(
+            "{:<topic_width$}  {:<32}  {:<4}  {last_cell}\n",
+            queue.topic, queue.broker_name, queue.queue_id
+        )
+    };
+
+    let mut text = "\n\n#Consumer Offset#\n".to_owned();
+    text += &heading(64, "#Consumer Offset");
+    for (queue, state) in info.mq_table.iter() {
+        text += &row(queue, 32, &format!("{:<20}", state.commit_offset));
     }
-    text += &format!(
-        "\n\n#Consumer MQ Detail#\n{}",
-        heading(64, "#ProcessQueueInfo")
-    );
-    for (key, s) in info.mq_table.iter() {
-        let at = |ms| compact_local_time(ms);
-        let state = format!(
+
+    text += "\n\n#Consumer MQ Detail#\n";
+    text += &heading(64, "#ProcessQueueInfo");
+    for (queue, state) in info.mq_table.iter() {
+        let details = format!(
             "ProcessQueueInfo [commitOffset={}, cachedMsgMinOffset={}, cachedMsgMaxOffset={}, cachedMsgCount={}, cachedMsgSizeInMiB={}, transactionMsgMinOffset={}, transactionMsgMaxOffset={}, transactionMsgCount={}, locked={}, tryUnlockTimes={}, lastLockTimestamp={}, droped={}, lastPullTimestamp={}, lastConsumeTimestamp={}]",
-            s.commit_offset,
-            s.cached_msg_min_offset,
-            s.cached_msg_max_offset,
-            s.cached_msg_count,
-            s.cached_msg_size_in_mib,
-            s.transaction_msg_min_offset,
-            s.transaction_msg_max_offset,
-            s.transaction_msg_count,
-            s.locked,
-            s.try_unlock_times,
-            at(s.last_lock_timestamp),
-            s.droped,
-            at(s.last_pull_timestamp),
-            at(s.last_consume_timestamp),
+            state.commit_offset,
+            state.cached_msg_min_offset,
+            state.cached_msg_max_offset,
+            state.cached_msg_count,
+            state.cached_msg_size_in_mib,
+            state.transaction_msg_min_offset,
+            state.transaction_msg_max_offset,
+            state.transaction_msg_count,
+            state.locked,
+            state.try_unlock_times,
+            compact_local_time(state.last_lock_timestamp),
+            state.droped,
+            compact_local_time(state.last_pull_timestamp),
+            compact_local_time(state.last_consume_timestamp),
         );
-        text += &queue(key, 64, &state);
+        text += &row(queue, 64, &details);
     }
-    text += &format!(
-        "\n\n#Consumer Pop Detail#\n{}",
-        heading(32, "#ProcessQueueInfo")
-    );
-    for (key, s) in info.mq_pop_table.iter().flat_map(|table| table.iter()) {
-        let state = format!(
+
+    text += "\n\n#Consumer Pop Detail#\n";
+    text += &heading(32, "#ProcessQueueInfo");
+    for (queue, state) in info.mq_pop_table.iter().flat_map(|table| table.iter()) {
+        let details = format!(
             "PopProcessQueueInfo [waitAckCount:{}, droped:{}, lastPopTimestamp:{}]",
-            s.wait_ack_count, s.droped, s.last_pop_timestamp
+            state.wait_ack_count, state.droped, state.last_pop_timestamp
         );
-        text += &queue(key, 32, &state);
+        text += &row(queue, 32, &details);
     }
+    text
+}
+
+/// The section of a consumer's report with the latencies and rates of each topic.
+fn format_rate_section(info: &ConsumerRunningInfo) -> String {
     let titles = [
         "#Topic",
         "#Pull RT",
@@ -716,31 +760,23 @@ fn report(info: &ConsumerRunningInfo) -> String {
         "#ConsumeFailed TPS",
         "#ConsumeFailedMsgsInHour",
     ];
-    text += "\n\n#Consumer RT&TPS#\n";
+    let mut text = "\n\n#Consumer RT&TPS#\n".to_owned();
     text += &java::format(
         "%-64s  %14s %14s %14s %14s %18s %25s\n",
         &titles.map(|title| json!(title)),
     );
-    for (topic, s) in &info.status_table {
+
+    for (topic, status) in &info.status_table {
         let cells = [
             json!(topic),
-            json!(s.pull_rt),
-            json!(s.pull_tps),
-            json!(s.consume_rt),
-            json!(s.consume_ok_tps),
-            json!(s.consume_failed_tps),
-            json!(s.consume_failed_msgs),
+            json!(status.pull_rt),
+            json!(status.pull_tps),
+            json!(status.consume_rt),
+            json!(status.consume_ok_tps),
+            json!(status.consume_failed_tps),
+            json!(status.consume_failed_msgs),
         ];
         text += &java::format("%-32s  %14.2f %14.2f %14.2f %14.2f %18.2f %25d\n", &cells);
-    }
-    if let Some(own) = &info.user_consumer_info {
-        text += "\n\n#User Consume Info#\n";
-        for (name, value) in own {
-            text += &format!("{name:<40}: {value}\n");
-        }
-    }
-    if let Some(stacks) = &info.jstack {
-        text += &format!("\n\n#Consumer jstack#\n{stacks}");
     }
     text
 }
@@ -757,48 +793,51 @@ fn property<'a>(info: &'a ConsumerRunningInfo, name: &str) -> &'a str {
     info.properties.get(name).map_or("", String::as_str)
 }
 
-/// The queues that a consumer cannot continue with, one line for each (upstream:
+/// Describes each queue on which a push consumer is stuck, one line per queue (upstream:
 /// `ConsumerRunningInfo.analyzeProcessQueue`).
 fn blocked_queues(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<String> {
-    const LONG_MS: i64 = 60_000;
+    const MAX_IDLE_MS: i64 = 60_000;
     if property(info, "PROP_CONSUME_TYPE") != "CONSUME_PASSIVELY" {
         return Vec::new();
     }
-    let in_order = property(info, "PROP_CONSUMEORDERLY") == "true";
-    let lines = info.mq_table.iter().filter_map(|(queue, state)| {
-        let queue = java::queue(queue);
-        let since = |at| now_ms - at;
-        if in_order && !state.locked {
-            return Some(format!(
-                "{client} {queue} can't lock for a while, {}ms",
-                since(state.last_lock_timestamp)
+
+    let is_orderly = property(info, "PROP_CONSUMEORDERLY") == "true";
+    let mut lines = Vec::new();
+    for (queue, state) in info.mq_table.iter() {
+        let name = java::queue(queue);
+        if !is_orderly {
+            let idle_ms = now_ms - state.last_consume_timestamp;
+            if idle_ms > MAX_IDLE_MS && state.cached_msg_count > 0 {
+                lines.push(format!(
+                    "{client} {name} can't consume for a while, maybe blocked, {idle_ms}ms"
+                ));
+            }
+        } else if !state.locked {
+            let unlocked_ms = now_ms - state.last_lock_timestamp;
+            lines.push(format!(
+                "{client} {name} can't lock for a while, {unlocked_ms}ms"
+            ));
+        } else if state.droped && state.try_unlock_times > 0 {
+            let attempts = state.try_unlock_times;
+            lines.push(format!(
+                "{client} {name} unlock {attempts} times, still failed"
             ));
         }
-        if in_order {
-            let failed = state.droped && state.try_unlock_times > 0;
-            return failed.then(|| {
-                format!(
-                    "{client} {queue} unlock {} times, still failed",
-                    state.try_unlock_times
-                )
-            });
-        }
-        let idle = since(state.last_consume_timestamp);
-        (idle > LONG_MS && state.cached_msg_count > 0)
-            .then(|| format!("{client} {queue} can't consume for a while, maybe blocked, {idle}ms"))
-    });
-    lines.collect()
+    }
+    lines
 }
 
-async fn status(call: MqadminCommandContext) -> Result<()> {
+async fn show_status(call: MqadminCommandContext) -> Result<()> {
+    const COLUMNS: &str = "%-10s %-40s %-20s %s";
     let group = call.require("consumerGroup");
     let jstack = call.has("jstack");
     if let Some(client) = call.get("clientId") {
-        crate::output::print(&report(&running_info(&call, group, client, jstack).await?));
+        let info = running_info(&call, group, client, jstack).await?;
+        crate::output::print(&format_running_info(&info));
         return Ok(());
     }
-    const COLUMNS: &str = "%-10s %-40s %-20s %s";
-    let now = java::parse_time("now")?;
+
+    let now_ms = java::parse_time("now")?;
     let connection = connection(&call, group).await?;
     let titles = [
         "#Index",
@@ -810,6 +849,8 @@ async fn status(call: MqadminCommandContext) -> Result<()> {
         "{}",
         java::format(COLUMNS, &titles.map(|title| json!(title)))
     );
+
+    // Each consumer's report goes to a file, in a directory named after the current time.
     let mut infos = BTreeMap::new();
     for member in &connection.connection_set {
         let info = match running_info(&call, group, &member.client_id, jstack).await {
@@ -819,45 +860,54 @@ async fn status(call: MqadminCommandContext) -> Result<()> {
                 continue;
             }
         };
-        let file = format!("{now}/{}", member.client_id);
-        std::fs::create_dir_all(now.to_string())
-            .and_then(|()| std::fs::write(&file, report(&info)))
+
+        let file = format!("{now_ms}/{}", member.client_id);
+        std::fs::create_dir_all(now_ms.to_string())
+            .and_then(|()| std::fs::write(&file, format_running_info(&info)))
             .with_context(|| format!("cannot write {file}"))?;
         infos.insert(member.client_id.clone(), info);
-        let version = version_name(member.version);
-        say!(
-            "{}",
-            java::format(
-                COLUMNS,
-                &[
-                    json!(infos.len()),
-                    json!(member.client_id),
-                    json!(version),
-                    json!(file)
-                ]
-            )
-        );
+
+        let cells = [
+            json!(infos.len()),
+            json!(member.client_id),
+            json!(version_name(member.version)),
+            json!(file),
+        ];
+        say!("{}", java::format(COLUMNS, &cells));
     }
+
+    print_group_analysis(&infos, now_ms);
+    Ok(())
+}
+
+/// Prints whether all consumers of a group have the same subscriptions and, if so, the queues on
+/// which they are stuck. `infos` is keyed by client id.
+fn print_group_analysis(infos: &BTreeMap<String, ConsumerRunningInfo>, now_ms: i64) {
     let Some(first) = infos.values().next() else {
-        return Ok(());
+        return;
     };
-    let wanted = |info: &ConsumerRunningInfo| -> BTreeMap<String, String> {
+
+    let subscriptions = |info: &ConsumerRunningInfo| -> BTreeMap<String, String> {
         info.subscription_set
             .iter()
             .map(|s| (s.topic.clone(), s.sub_string.clone()))
             .collect()
     };
-    if infos.values().any(|info| wanted(info) != wanted(first)) {
+    if infos
+        .values()
+        .any(|info| subscriptions(info) != subscriptions(first))
+    {
         say!("\n\nWARN: Different subscription in the same group of consumer!!!");
-        return Ok(());
+        return;
     }
+
     say!("\n\nSame subscription in the same group of consumer");
     say!("\n\nRebalance OK");
-    infos
-        .iter()
-        .flat_map(|(client, info)| blocked_queues(client, info, now))
-        .for_each(|line| say!("{line}"));
-    Ok(())
+    for (client, info) in infos {
+        for line in blocked_queues(client, info, now_ms) {
+            say!("{line}");
+        }
+    }
 }
 
 const CONSUMERS: MqadminTableLayout = MqadminTableLayout {
@@ -871,7 +921,7 @@ const CONSUMERS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-fn client(member: &Connection) -> [Value; 4] {
+fn client_cells(member: &Connection) -> [Value; 4] {
     [
         json!(member.client_id),
         json!(member.client_addr),
@@ -884,23 +934,23 @@ fn language(language: LanguageCode) -> Value {
     json!(language)
 }
 
-async fn consumers(call: MqadminCommandContext) -> Result<()> {
-    let found = connection(&call, call.require("consumerGroup")).await?;
+async fn show_consumers(call: MqadminCommandContext) -> Result<()> {
+    let members = connection(&call, call.require("consumerGroup")).await?;
     let mut listing = MqadminTable::new(&CONSUMERS);
-    found
-        .connection_set
-        .iter()
-        .for_each(|member| listing.row(client(member)));
-    call.output.show(&found, || {
+    for member in &members.connection_set {
+        listing.row(client_cells(member));
+    }
+
+    call.output.show(&members, || {
         crate::output::print(&listing.text());
         say!("\nBelow is subscription:\n{:<20} #SubExpression", "#Topic");
-        for subscription in found.subscription_table.values() {
+        for subscription in members.subscription_table.values() {
             say!("{:<20} {}", subscription.topic, subscription.sub_string);
         }
         say!();
-        say!("ConsumeType: {}", found.consume_type);
-        say!("MessageModel: {}", found.message_model);
-        say!("ConsumeFromWhere: {}", found.consume_from_where);
+        say!("ConsumeType: {}", members.consume_type);
+        say!("MessageModel: {}", members.message_model);
+        say!("ConsumeFromWhere: {}", members.consume_from_where);
     })
 }
 
@@ -916,25 +966,28 @@ const PRODUCERS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn producers(call: MqadminCommandContext) -> Result<()> {
+async fn show_producers(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("producerGroup");
     let topic = call.require("topic");
     let route = call.admin.require_route(topic).await?;
+
     let mut listing = MqadminTable::new(&PRODUCERS);
-    // A new producer may not be connected to every broker yet.
+    // Try one broker after the other, because a new producer may not be connected to all of them
+    // yet.
     for address in route
         .broker_datas
         .iter()
         .filter_map(|b| select_broker_addr(&route, &b.broker_name))
     {
-        let found = match call.admin.producer_connection(&address, group).await {
-            Ok(found) if !found.connection_set.is_empty() => found,
+        let connection = match call.admin.producer_connection(&address, group).await {
+            Ok(connection) if !connection.connection_set.is_empty() => connection,
             Err(error) if error.code().is_none() => return Err(error.into()),
-            // A broker that does not know the group answers with an error.
+            // A broker that does not know the group responds with an error.
             _ => continue,
         };
-        for (index, member) in found.connection_set.iter().enumerate() {
-            let [id, address, language, version] = client(member);
+
+        for (index, member) in connection.connection_set.iter().enumerate() {
+            let [id, address, language, version] = client_cells(member);
             listing.row([json!(index + 1), id, address, language, version]);
         }
         return call.show(&listing);
@@ -942,28 +995,29 @@ async fn producers(call: MqadminCommandContext) -> Result<()> {
     bail!("no producer of the group {group} is connected to a broker of {topic}")
 }
 
-async fn all_producers(call: MqadminCommandContext) -> Result<()> {
-    let found = call.admin.producers(call.require("broker")).await?;
-    call.output.show(&found, || {
-        for (group, members) in &found.data {
+async fn show_all_producers(call: MqadminCommandContext) -> Result<()> {
+    let table = call.admin.producers(call.require("broker")).await?;
+    call.output.show(&table, || {
+        for (group, members) in &table.data {
             if members.is_empty() {
                 say!("producer group ({group}) instances are empty");
             }
-            for p in members {
+            for producer in members {
                 say!(
                     "producer group ({group}) instance : clientId={},remoteIP={}, language={}, version={}, lastUpdateTimestamp={}",
-                    p.client_id,
-                    p.remote_ip,
-                    java::format("%s", &[language(p.language)]),
-                    p.version,
-                    p.last_update_timestamp
+                    producer.client_id,
+                    producer.remote_ip,
+                    java::format("%s", &[language(producer.language)]),
+                    producer.version,
+                    producer.last_update_timestamp
                 );
             }
         }
     })
 }
 
-/// Apache's tool writes the same information to its log file.
+/// Prints the groups that lag, once a minute. Apache's tool writes the same information to its log
+/// file.
 async fn monitor(call: MqadminCommandContext) -> Result<()> {
     const INTERVAL: Duration = Duration::from_secs(60);
     repeat(Some(INTERVAL.as_secs()), async || {
@@ -971,16 +1025,12 @@ async fn monitor(call: MqadminCommandContext) -> Result<()> {
             let Some(group) = topic.strip_prefix("%RETRY%") else {
                 continue;
             };
-            let behind = consumer_lag(
-                &call
-                    .admin
-                    .group_stats(group, None)
-                    .await?
-                    .unwrap_or_default(),
-            );
-            if behind > 0 {
-                let at = java::seconds(java::parse_time("now")?);
-                say!("{at} {group} has {behind} messages to consume");
+
+            let stats = call.admin.group_stats(group, None).await?;
+            let lag = consumer_lag(&stats.unwrap_or_default());
+            if lag > 0 {
+                let time = java::seconds(java::parse_time("now")?);
+                say!("{time} {group} has {lag} messages to consume");
             }
         }
         Ok(())

@@ -24,7 +24,7 @@ pub(super) const CONTROLLER: MqadminOptionSpec = required(
 const GROUP: MqadminOptionSpec = opt(
     None,
     "brokerName",
-    MqadminOptionKind::Needed,
+    MqadminOptionKind::Required,
     "Broker name, also as -bn",
 );
 const SHOWN_GROUP: MqadminOptionSpec = value('b', "brokerName", "Broker name");
@@ -36,7 +36,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         "getControllerMetaData",
         "The leader and the name servers of the controller",
         &[CONTROLLER],
-        |call| Box::pin(metadata(call)),
+        |call| Box::pin(show_metadata(call)),
     ),
     MqadminCommand::query(
         "getSyncStateSet",
@@ -44,7 +44,10 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         &[CONTROLLER, SHOWN_GROUP, SHOWN_CLUSTER, INTERVAL],
         |call| {
             Box::pin(async move {
-                repeat(call.number("interval")?, async || sync_state(&call).await).await
+                repeat(call.number("interval")?, async || {
+                    show_sync_state(&call).await
+                })
+                .await
             })
         },
     )
@@ -54,9 +57,9 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         "Where each epoch begins in the logs of brokers",
         &[SHOWN_GROUP, SHOWN_CLUSTER, INTERVAL],
         |call| {
-            Box::pin(
-                async move { repeat(call.number("interval")?, async || epochs(&call).await).await },
-            )
+            Box::pin(async move {
+                repeat(call.number("interval")?, async || show_epochs(&call).await).await
+            })
         },
     )
     .one_of(&["brokerName", "clusterName"]),
@@ -97,33 +100,35 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
+/// A client for the name servers that `--controllerAddress` names.
 fn controller(call: &MqadminCommandContext) -> AdminClient {
     AdminClient::new(call.admin.client().clone(), call.require(CONTROLLER.long))
 }
 
-/// As Java prints a value that may be missing.
+/// Formats an optional value as Java does, with `null` for `None`.
 fn or_null(value: Option<&impl ToString>) -> String {
     value.map_or_else(|| "null".to_owned(), ToString::to_string)
 }
 
-async fn metadata(call: MqadminCommandContext) -> Result<()> {
+async fn show_metadata(call: MqadminCommandContext) -> Result<()> {
     let address = call
         .require(CONTROLLER.long)
         .split(';')
         .next()
         .unwrap_or_default();
-    let found = call.admin.controller_metadata(address).await?;
-    call.output.show(&found, || {
-        say!("\n#ControllerGroup\t{}", found.group);
+    let metadata = call.admin.controller_metadata(address).await?;
+
+    call.output.show(&metadata, || {
+        say!("\n#ControllerGroup\t{}", metadata.group);
         say!(
             "#ControllerLeaderId\t{}",
-            or_null(found.controller_leader_id.as_ref())
+            or_null(metadata.controller_leader_id.as_ref())
         );
         say!(
             "#ControllerLeaderAddress\t{}",
-            or_null(found.controller_leader_address.as_ref())
+            or_null(metadata.controller_leader_address.as_ref())
         );
-        for peer in found.peers.split_terminator(';') {
+        for peer in metadata.peers.split_terminator(';') {
             say!("#Peer:\t{peer}");
         }
     })
@@ -131,24 +136,28 @@ async fn metadata(call: MqadminCommandContext) -> Result<()> {
 
 /// The registered groups that `-b` or `-c` selects.
 async fn selected_groups(call: &MqadminCommandContext) -> Result<Vec<BrokerData>> {
-    let all = call
-        .admin
-        .cluster_info()
-        .await?
-        .broker_addr_table
-        .into_values();
-    let name = call.get("brokerName");
+    let info = call.admin.cluster_info().await?;
+    let broker_name = call.get("brokerName");
     let cluster = call.require("clusterName");
-    let is_selected =
-        |data: &BrokerData| name.map_or(data.cluster == cluster, |name| data.broker_name == name);
-    let found: Vec<_> = all.filter(is_selected).collect();
-    if found.is_empty() {
-        bail!("no broker of {} is registered", name.unwrap_or(cluster));
+
+    let groups: Vec<_> = info
+        .broker_addr_table
+        .into_values()
+        .filter(|group| match broker_name {
+            Some(name) => group.broker_name == name,
+            None => group.cluster == cluster,
+        })
+        .collect();
+    if groups.is_empty() {
+        bail!(
+            "no broker of {} is registered",
+            broker_name.unwrap_or(cluster)
+        );
     }
-    Ok(found)
+    Ok(groups)
 }
 
-async fn sync_state(call: &MqadminCommandContext) -> Result<()> {
+async fn show_sync_state(call: &MqadminCommandContext) -> Result<()> {
     let names = match call.get("brokerName") {
         Some(name) => vec![name.to_owned()],
         None => selected_groups(call)
@@ -157,6 +166,7 @@ async fn sync_state(call: &MqadminCommandContext) -> Result<()> {
             .map(|data| data.broker_name)
             .collect(),
     };
+
     let groups = controller(call)
         .sync_state(&names)
         .await?
@@ -167,6 +177,7 @@ async fn sync_state(call: &MqadminCommandContext) -> Result<()> {
             names.join(", ")
         );
     }
+
     call.output.show(&groups, || {
         for (name, group) in &groups {
             say!("\n#brokerName\t{name}");
@@ -175,6 +186,7 @@ async fn sync_state(call: &MqadminCommandContext) -> Result<()> {
             say!("#MasterEpoch\t{}", group.master_epoch);
             say!("#SyncStateSetEpoch\t{}", group.sync_state_set_epoch);
             say!("#SyncStateSetNums\t{}", group.in_sync_replicas.len());
+
             for (title, replicas) in [
                 ("InSyncReplica", &group.in_sync_replicas),
                 ("NotInSyncReplica", &group.not_in_sync_replicas),
@@ -211,22 +223,25 @@ struct EpochEntry {
     end_offset: i64,
 }
 
-async fn epochs(call: &MqadminCommandContext) -> Result<()> {
+async fn show_epochs(call: &MqadminCommandContext) -> Result<()> {
     let groups = selected_groups(call).await?.into_iter();
-    let mut found = BTreeMap::new();
+    let mut caches = BTreeMap::new();
     for address in groups.flat_map(|data| data.broker_addrs.into_values()) {
         let request = RemotingCommand::request(request_code::GET_BROKER_EPOCH_CACHE);
         let response = call.admin.call(&address, request).await?;
         let mut cache: EpochEntryCache = response
             .json()
             .with_context(|| format!("response of {address}"))?;
+
+        // The current epoch has no end yet, so show the end of the log.
         if let Some(last) = cache.epoch_list.last_mut() {
             last.end_offset = cache.max_offset;
         }
-        found.insert(address, cache);
+        caches.insert(address, cache);
     }
-    call.output.show(&found, || {
-        for (address, cache) in &found {
+
+    call.output.show(&caches, || {
+        for (address, cache) in &caches {
             say!("\n#clusterName\t{}", cache.cluster_name);
             say!("#brokerName\t{}", cache.broker_name);
             say!("#brokerAddr\t{address}");

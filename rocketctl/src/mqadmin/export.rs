@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use admin::{is_system_group, is_system_topic};
+use admin::{BrokerRuntimeInfo, is_system_group, is_system_topic};
 use anyhow::{Context, Result, bail};
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use protocol::version_name;
@@ -39,23 +39,24 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             flag('g', "subscriptionGroup", "Only consumer groups"),
             flag('s', "specialTopic", "With retry topics and dead letters"),
         ],
-        |call| Box::pin(metadata(call)),
+        |call| Box::pin(export_metadata(call)),
     )
     .one_of(&["clusterName", "brokerAddr"]),
     MqadminCommand::action(
         "exportConfigs",
         "Writes what matters of the masters' configuration into a JSON file",
         &[CLUSTER, EXPORT_DIR],
-        |call| Box::pin(configs(call)),
+        |call| Box::pin(export_configs(call)),
     ),
     MqadminCommand::action(
         "exportMetrics",
         "Writes the load of the masters and their clients into a JSON file",
         &[CLUSTER, EXPORT_DIR],
-        |call| Box::pin(metrics(call)),
+        |call| Box::pin(export_metrics(call)),
     ),
 ];
 
+/// Writes `value` to `<name>.json` in the export directory.
 fn write(call: &MqadminCommandContext, name: &str, value: &Value) -> Result<()> {
     let directory = call.get("filePath").unwrap_or("/tmp/rocketmq/export");
     let path = format!("{directory}/{name}.json");
@@ -66,46 +67,51 @@ fn write(call: &MqadminCommandContext, name: &str, value: &Value) -> Result<()> 
     Ok(())
 }
 
-async fn topics(
+/// The topics that users have created on a broker, optionally with retry and dead-letter topics.
+async fn user_topics(
     call: &MqadminCommandContext,
     address: &str,
-    special: bool,
+    includes_retry_and_dlq: bool,
 ) -> Result<BTreeMap<String, TopicConfig>> {
-    let mut found = call.admin.topic_configs(address).await?.topic_config_table;
+    let mut configs = call.admin.topic_configs(address).await?.topic_config_table;
     let info = call.admin.cluster_info().await?;
-    found.retain(|name, _| {
-        let of_brokers =
+    configs.retain(|name, _| {
+        let is_cluster_or_broker_name =
             info.cluster_addr_table.contains_key(name) || info.broker_addr_table.contains_key(name);
-        !of_brokers && !is_system_topic(name) && (special || !is_retry_or_dlq(name))
+        !is_cluster_or_broker_name
+            && !is_system_topic(name)
+            && (includes_retry_and_dlq || !is_retry_or_dlq(name))
     });
-    Ok(found)
+    Ok(configs)
 }
 
-async fn groups(
+/// The consumer groups of a broker, without the system groups.
+async fn user_groups(
     call: &MqadminCommandContext,
     address: &str,
 ) -> Result<BTreeMap<String, SubscriptionGroupConfig>> {
-    let mut found = call
+    let mut configs = call
         .admin
         .subscription_groups(address)
         .await?
         .subscription_group_table;
-    found.retain(|name, _| !is_system_group(name));
-    Ok(found)
+    configs.retain(|name, _| !is_system_group(name));
+    Ok(configs)
 }
 
-async fn metadata(call: MqadminCommandContext) -> Result<()> {
-    let special = call.has("specialTopic");
+async fn export_metadata(call: MqadminCommandContext) -> Result<()> {
+    let includes_retry_and_dlq = call.has("specialTopic");
     let only_topics = call.has("topic");
     let only_groups = call.has("subscriptionGroup");
+
     if let Some(address) = call.get("brokerAddr") {
         return match (only_topics, only_groups) {
             (true, _) => {
-                let table = topics(&call, address, special).await?;
+                let table = user_topics(&call, address, includes_retry_and_dlq).await?;
                 write(&call, "topic", &json!({"topicConfigTable": table}))
             }
             (_, true) => {
-                let table = groups(&call, address).await?;
+                let table = user_groups(&call, address).await?;
                 write(
                     &call,
                     "subscriptionGroup",
@@ -115,39 +121,43 @@ async fn metadata(call: MqadminCommandContext) -> Result<()> {
             _ => bail!("--brokerAddr needs --topic or --subscriptionGroup"),
         };
     }
+
+    // Merge the masters' topics and groups, adding up their queue counts.
     let mut all_topics: BTreeMap<String, TopicConfig> = BTreeMap::new();
     let mut all_groups: BTreeMap<String, SubscriptionGroupConfig> = BTreeMap::new();
     for address in call.admin.masters(call.get("clusterName")).await?.values() {
-        for (name, mut topic) in topics(&call, address, special).await? {
-            if let Some(before) = all_topics.get(&name) {
-                topic.read_queue_nums += before.read_queue_nums;
-                topic.write_queue_nums += before.write_queue_nums;
+        for (name, mut topic) in user_topics(&call, address, includes_retry_and_dlq).await? {
+            if let Some(previous) = all_topics.get(&name) {
+                topic.read_queue_nums += previous.read_queue_nums;
+                topic.write_queue_nums += previous.write_queue_nums;
             }
             all_topics.insert(name, topic);
         }
-        for (name, mut group) in groups(&call, address).await? {
+        for (name, mut group) in user_groups(&call, address).await? {
             group.retry_queue_nums += all_groups
                 .get(&name)
-                .map_or(0, |before| before.retry_queue_nums);
+                .map_or(0, |previous| previous.retry_queue_nums);
             all_groups.insert(name, group);
         }
     }
-    let mut value = json!({"exportTime": java::parse_time("now")?});
+
+    let mut document = json!({"exportTime": java::parse_time("now")?});
     if only_topics || !only_groups {
-        value["topicConfigTable"] = json!(all_topics);
+        document["topicConfigTable"] = json!(all_topics);
     }
     if only_groups || !only_topics {
-        value["subscriptionGroupTable"] = json!(all_groups);
+        document["subscriptionGroupTable"] = json!(all_groups);
     }
-    let name = match (only_topics, only_groups) {
+
+    let file_name = match (only_topics, only_groups) {
         (true, _) => "topic",
         (_, true) => "subscriptionGroup",
         _ => "metadata",
     };
-    write(&call, name, &value)
+    write(&call, file_name, &document)
 }
 
-async fn configs(call: MqadminCommandContext) -> Result<()> {
+async fn export_configs(call: MqadminCommandContext) -> Result<()> {
     const KEYS: [&str; 16] = [
         "brokerClusterName",
         "brokerId",
@@ -166,6 +176,7 @@ async fn configs(call: MqadminCommandContext) -> Result<()> {
         "autoCreateTopicEnable",
         "autoCreateSubscriptionGroup",
     ];
+
     let cluster = call.get("clusterName");
     let masters = call.admin.masters(cluster).await?;
     let mut configs = BTreeMap::new();
@@ -174,102 +185,141 @@ async fn configs(call: MqadminCommandContext) -> Result<()> {
         values.retain(|key, _| KEYS.contains(&key.as_str()));
         configs.insert(name, values);
     }
+
     let info = call.admin.cluster_info().await?;
     let brokers = info
         .broker_addr_table
         .values()
         .filter(|broker| Some(broker.cluster.as_str()) == cluster);
-    let addresses: usize = brokers.map(|broker| broker.broker_addrs.len()).sum();
+    let broker_count: usize = brokers.map(|broker| broker.broker_addrs.len()).sum();
+
     let value = json!({
         "brokerConfigs": configs,
         "clusterScale": {
             "namesrvSize": call.admin.name_server_addresses().await?.len(),
             "masterBrokerSize": masters.len(),
-            "slaveBrokerSize": addresses - masters.len(),
+            "slaveBrokerSize": broker_count - masters.len(),
         },
     });
     write(&call, "configs", &value)
 }
 
-async fn metrics(call: MqadminCommandContext) -> Result<()> {
+async fn export_metrics(call: MqadminCommandContext) -> Result<()> {
     let mut report = BTreeMap::new();
-    let mut tps: BTreeMap<&str, f64> = BTreeMap::new();
-    let mut days: BTreeMap<&str, i64> = BTreeMap::new();
-    for (name, address) in call.admin.masters(call.get("clusterName")).await? {
+    let mut total_rates: BTreeMap<&str, f64> = BTreeMap::new();
+    let mut total_day_counts: BTreeMap<&str, i64> = BTreeMap::new();
+    for (broker_name, address) in call.admin.masters(call.get("clusterName")).await? {
         let stats = call.admin.broker_runtime_info(&address).await?;
-        // A broker without transactions or delayed messages has no such statistics.
-        let mut special = BTreeMap::new();
-        for (kind, topic) in [
-            ("trans", "RMQ_SYS_TRANS_HALF_TOPIC"),
-            ("schedule", "SCHEDULE_TOPIC_XXXX"),
-        ] {
-            let found = call
-                .admin
-                .broker_stats(&address, "TOPIC_PUT_NUMS", topic)
-                .await?;
-            special.insert(
-                kind,
-                (
-                    found.stats_minute.tps,
-                    found.stats_day.sum.max(found.stats_hour.sum),
-                ),
-            );
+        let traffic = BrokerTraffic::fetch(&call, &address, &stats).await?;
+        for (key, rate) in traffic.rates {
+            *total_rates.entry(key).or_default() += rate;
         }
-        let rates = [
-            ("normalInTps", stats.put_tps.unwrap_or_default()),
-            ("normalOutTps", stats.get_tps.unwrap_or_default()),
-            ("transInTps", special["trans"].0),
-            ("scheduleInTps", special["schedule"].0),
-        ];
-        let counts = [
-            (
-                "normalOneDayInNum",
-                stats.put_counts.yesterday.unwrap_or_default(),
-            ),
-            (
-                "normalOneDayOutNum",
-                stats.get_counts.yesterday.unwrap_or_default(),
-            ),
-            ("transOneDayInNum", special["trans"].1),
-            ("scheduleOneDayInNum", special["schedule"].1),
-        ];
-        for (key, value) in rates {
-            *tps.entry(key).or_default() += value;
+        for (key, count) in traffic.day_counts {
+            *total_day_counts.entry(key).or_default() += count;
         }
-        for (key, value) in counts {
-            *days.entry(key).or_default() += value;
-        }
-        let groups = groups(&call, &address).await?;
-        let mut clients = BTreeSet::new();
-        for group in groups.keys() {
-            let members = call
-                .admin
-                .consumer_connection(&address, group)
-                .await?
-                .unwrap_or_default();
-            clients.extend(members.connection_set.iter().map(|member| {
-                let language = java::format("%s", &[json!(member.language)]);
-                format!("{language}%{}", version_name(member.version))
-            }));
-        }
-        let shown = |key: &str| stats.raw_table.get(key).cloned();
-        let value = json!({
-            "runtimeEnv": {"totalMemKBytes": shown("totalMemKBytes")},
+
+        let groups = user_groups(&call, &address).await?;
+        let clients = client_versions(&call, &address, &groups).await?;
+        let topic_count = user_topics(&call, &address, false).await?.len();
+
+        let stat = |key: &str| stats.raw_table.get(key).cloned();
+        let broker_report = json!({
+            "runtimeEnv": {"totalMemKBytes": stat("totalMemKBytes")},
             "runtimeQuota": {
-                "diskRatio": {"commitLogDiskRatio": shown("commitLogDiskRatio"), "consumeQueueDiskRatio": shown("consumeQueueDiskRatio")},
-                "tps": BTreeMap::from(rates),
-                "oneDayNum": BTreeMap::from(counts),
-                "messageAverageSize": shown("putMessageAverageSize"),
-                "topicSize": topics(&call, &address, false).await?.len(),
+                "diskRatio": {
+                    "commitLogDiskRatio": stat("commitLogDiskRatio"),
+                    "consumeQueueDiskRatio": stat("consumeQueueDiskRatio"),
+                },
+                "tps": BTreeMap::from(traffic.rates),
+                "oneDayNum": BTreeMap::from(traffic.day_counts),
+                "messageAverageSize": stat("putMessageAverageSize"),
+                "topicSize": topic_count,
                 "groupSize": groups.len(),
             },
-            "runtimeVersion": {"rocketmqVersion": shown("brokerVersionDesc"), "clientInfo": clients},
+            "runtimeVersion": {"rocketmqVersion": stat("brokerVersionDesc"), "clientInfo": clients},
         });
-        report.insert(name, value);
+        report.insert(broker_name, broker_report);
     }
-    write(
-        &call,
-        "metrics",
-        &json!({"evaluateReport": report, "totalData": {"totalTps": tps, "totalOneDayNum": days}}),
-    )
+
+    let document = json!({
+        "evaluateReport": report,
+        "totalData": {"totalTps": total_rates, "totalOneDayNum": total_day_counts},
+    });
+    write(&call, "metrics", &document)
+}
+
+/// The message traffic of one broker, under the keys of `metrics.json`.
+struct BrokerTraffic {
+    /// Messages per second.
+    rates: [(&'static str, f64); 4],
+    /// Messages in one day.
+    day_counts: [(&'static str, i64); 4],
+}
+
+impl BrokerTraffic {
+    /// Takes the traffic of normal messages from `stats`, and asks the broker for the traffic of
+    /// transactional and delayed messages.
+    async fn fetch(
+        call: &MqadminCommandContext,
+        address: &str,
+        stats: &BrokerRuntimeInfo,
+    ) -> Result<Self> {
+        let (transaction_tps, transaction_count) =
+            topic_traffic(call, address, "RMQ_SYS_TRANS_HALF_TOPIC").await?;
+        let (schedule_tps, schedule_count) =
+            topic_traffic(call, address, "SCHEDULE_TOPIC_XXXX").await?;
+        let put_count = stats.put_counts.yesterday.unwrap_or_default();
+        let get_count = stats.get_counts.yesterday.unwrap_or_default();
+
+        Ok(Self {
+            rates: [
+                ("normalInTps", stats.put_tps.unwrap_or_default()),
+                ("normalOutTps", stats.get_tps.unwrap_or_default()),
+                ("transInTps", transaction_tps),
+                ("scheduleInTps", schedule_tps),
+            ],
+            day_counts: [
+                ("normalOneDayInNum", put_count),
+                ("normalOneDayOutNum", get_count),
+                ("transOneDayInNum", transaction_count),
+                ("scheduleOneDayInNum", schedule_count),
+            ],
+        })
+    }
+}
+
+/// The messages that a broker has stored in a topic: per second, and in the last day. Both are zero
+/// if the broker has no statistics for the topic.
+async fn topic_traffic(
+    call: &MqadminCommandContext,
+    address: &str,
+    topic: &str,
+) -> Result<(f64, i64)> {
+    let stats = call
+        .admin
+        .broker_stats(address, "TOPIC_PUT_NUMS", topic)
+        .await?;
+    let day_count = stats.stats_day.sum.max(stats.stats_hour.sum);
+    Ok((stats.stats_minute.tps, day_count))
+}
+
+/// The distinct `language%version` pairs of the consumers of `groups` on a broker.
+async fn client_versions(
+    call: &MqadminCommandContext,
+    address: &str,
+    groups: &BTreeMap<String, SubscriptionGroupConfig>,
+) -> Result<BTreeSet<String>> {
+    let mut versions = BTreeSet::new();
+    for group in groups.keys() {
+        let connection = call
+            .admin
+            .consumer_connection(address, group)
+            .await?
+            .unwrap_or_default();
+        versions.extend(connection.connection_set.iter().map(|member| {
+            let language = java::format("%s", &[json!(member.language)]);
+            format!("{language}%{}", version_name(member.version))
+        }));
+    }
+    Ok(versions)
 }

@@ -1,7 +1,5 @@
-//! The text formats of Java that Apache's tools use: `String.format`, and `toString` of some
+//! The Java text formats that Apache's tools use: `String.format`, and the `toString` of some
 //! classes.
-
-use std::fmt::Write as _;
 
 use admin::MessageExt;
 use anyhow::{Context, Result};
@@ -16,33 +14,43 @@ pub(super) fn format(template: &str, cells: &[Value]) -> String {
     let mut out = String::new();
     let mut cells = cells.iter();
     let mut rest = template;
-    while let Some((text, conversion)) = rest.split_once('%') {
-        out.push_str(text);
-        let end = conversion
+    while let Some((literal, conversion)) = rest.split_once('%') {
+        out.push_str(literal);
+
+        // A conversion consists of flags such as `-20` or `11.2`, and then one letter or `%`.
+        let flags_end = conversion
             .find(|c: char| c.is_ascii_alphabetic() || c == '%')
             .unwrap_or(conversion.len());
-        let (flags, kind) = conversion.split_at(end);
-        rest = kind.get(1..).unwrap_or_default();
-        if kind.starts_with('%') {
+        let (flags, after_flags) = conversion.split_at(flags_end);
+        rest = after_flags.get(1..).unwrap_or_default();
+
+        if after_flags.starts_with('%') {
             out.push('%');
-            continue;
+        } else {
+            out.push_str(&padded_cell(cells.next().unwrap_or(&Value::Null), flags));
         }
-        let (width, precision) = flags.split_once('.').unwrap_or((flags, ""));
-        let precision = precision.parse().ok();
-        let left = width.starts_with('-');
-        let zeros = width.starts_with('0');
-        let width: usize = width.trim_start_matches('-').parse().unwrap_or(0);
-        let text = cell(cells.next().unwrap_or(&Value::Null), precision);
-        let _ = match (left, zeros) {
-            (true, _) => write!(out, "{text:<width$}"),
-            (_, true) => write!(out, "{text:0>width$}"),
-            _ => write!(out, "{text:>width$}"),
-        };
     }
     out.push_str(rest);
     out
 }
 
+/// Formats a value with the alignment, width and precision in the `flags` of a conversion.
+fn padded_cell(value: &Value, flags: &str) -> String {
+    let (padding, precision) = flags.split_once('.').unwrap_or((flags, ""));
+    let width: usize = padding.trim_start_matches('-').parse().unwrap_or(0);
+    let text = cell(value, precision.parse().ok());
+
+    if padding.starts_with('-') {
+        format!("{text:<width$}")
+    } else if padding.starts_with('0') {
+        format!("{text:0>width$}")
+    } else {
+        format!("{text:>width$}")
+    }
+}
+
+/// Formats a value without padding. `precision` truncates a string, and sets the number of decimal
+/// places of a number.
 fn cell(value: &Value, precision: Option<usize>) -> String {
     match (value, precision) {
         (Value::String(text), Some(letters)) => text.chars().take(letters).collect(),
@@ -77,9 +85,11 @@ impl MqadminTable {
         }
     }
 
-    pub(super) fn row<const N: usize>(&mut self, cells: [Value; N]) {
-        debug_assert_eq!(N, self.layout.columns.len());
-        self.rows.push(cells.into());
+    /// Appends a row, which must have one cell for each column.
+    pub(super) fn row(&mut self, cells: impl Into<Vec<Value>>) {
+        let row: Vec<Value> = cells.into();
+        debug_assert_eq!(row.len(), self.layout.columns.len());
+        self.rows.push(row);
     }
 
     pub(super) fn json(&self) -> Value {
@@ -109,7 +119,8 @@ impl MqadminTable {
     }
 }
 
-/// Reads a time: `now`, milliseconds since 1970, or `yyyy-MM-dd#HH:mm:ss:SSS` in local time.
+/// Parses a time into milliseconds since 1970. Accepts `now`, a number of milliseconds, or
+/// `yyyy-MM-dd#HH:mm:ss:SSS` in local time.
 pub(super) fn parse_time(text: &str) -> Result<i64> {
     if text == "now" {
         return Ok(jiff::Timestamp::now().as_millisecond());
@@ -117,15 +128,19 @@ pub(super) fn parse_time(text: &str) -> Result<i64> {
     if let Ok(ms) = text.parse() {
         return Ok(ms);
     }
-    let rule = || {
+
+    let invalid_time = || {
         format!(
             "`{text}` is no time: expected now, milliseconds since 1970, or yyyy-MM-dd#HH:mm:ss:SSS"
         )
     };
-    let (whole, ms) = text.rsplit_once(':').with_context(rule)?;
-    let at = DateTime::strptime("%Y-%m-%d#%H:%M:%S", whole).with_context(rule)?;
-    let at = at.to_zoned(TimeZone::system()).with_context(rule)?;
-    Ok(at.timestamp().as_millisecond() + ms.parse::<i64>().with_context(rule)?)
+    let (date_time, ms) = text.rsplit_once(':').with_context(invalid_time)?;
+    let local_time =
+        DateTime::strptime("%Y-%m-%d#%H:%M:%S", date_time).with_context(invalid_time)?;
+    let zoned = local_time
+        .to_zoned(TimeZone::system())
+        .with_context(invalid_time)?;
+    Ok(zoned.timestamp().as_millisecond() + ms.parse::<i64>().with_context(invalid_time)?)
 }
 
 /// Local time with milliseconds.
@@ -138,9 +153,12 @@ pub(super) fn seconds(ms: i64) -> String {
     local(ms, "%Y-%m-%d %H:%M:%S")
 }
 
-fn local(ms: i64, form: &str) -> String {
+fn local(ms: i64, pattern: &str) -> String {
     match jiff::Timestamp::from_millisecond(ms) {
-        Ok(at) => at.to_zoned(TimeZone::system()).strftime(form).to_string(),
+        Ok(time) => time
+            .to_zoned(TimeZone::system())
+            .strftime(pattern)
+            .to_string(),
         Err(_) => ms.to_string(),
     }
 }
@@ -153,6 +171,7 @@ pub(super) fn map<K: std::fmt::Display, V: std::fmt::Display>(
     format!("{{{}}}", pairs.join(", "))
 }
 
+/// Upstream's `MessageQueue.toString`.
 pub(super) fn queue(queue: &MessageQueue) -> String {
     let MessageQueue {
         topic,
@@ -189,29 +208,30 @@ pub(super) fn topic(topic: &TopicConfig, attributes: &str) -> String {
 }
 
 /// Upstream's `MessageExt.toString`. It prints the body as numbers.
-pub(super) fn message(m: &MessageExt, broker_name: &str, id: &str) -> String {
-    let body: Vec<String> = m
+pub(super) fn message(message: &MessageExt, broker_name: &str, id: &str) -> String {
+    let body: Vec<String> = message
         .body
         .iter()
         .map(|byte| byte.cast_signed().to_string())
         .collect();
+
     format!(
         "MessageExt [brokerName={broker_name}, queueId={}, storeSize={}, queueOffset={}, sysFlag={}, bornTimestamp={}, bornHost=/{}, storeTimestamp={}, storeHost=/{}, msgId={id}, commitLogOffset={}, bodyCRC={}, reconsumeTimes={}, preparedTransactionOffset={}, toString()=Message{{topic='{}', flag={}, properties={}, body=[{}], transactionId='null'}}]",
-        m.queue_id,
-        m.size,
-        m.queue_offset,
-        m.sys_flag,
-        m.born_timestamp,
-        m.born_host,
-        m.store_timestamp,
-        m.store_host,
-        m.physical_offset,
-        m.body_crc,
-        m.reconsume_times,
+        message.queue_id,
+        message.size,
+        message.queue_offset,
+        message.sys_flag,
+        message.born_timestamp,
+        message.born_host,
+        message.store_timestamp,
+        message.store_host,
+        message.physical_offset,
+        message.body_crc,
+        message.reconsume_times,
         0,
-        m.topic,
-        m.flag,
-        map(&m.properties),
+        message.topic,
+        message.flag,
+        map(&message.properties),
         body.join(", "),
     )
 }

@@ -16,7 +16,8 @@ use crate::output::sanitize;
 
 const PARENT: MqadminOptionSpec = required('p', "parentTopic", "Name of the parent topic");
 const GROUP: MqadminOptionSpec = required('g', "group", "Consumer group");
-/// Length of each broker's lists in `getLiteGroupInfo`, without `--topK`.
+/// The number of lite topics that `getLiteGroupInfo` lists for each broker, unless `--topK` is
+/// given.
 const DEFAULT_TOP_K: i32 = 20;
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
@@ -28,14 +29,14 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             value('c', "cluster", "Every master of this cluster"),
             flag('d', "showDetail", "Also the parent topics and their groups"),
         ],
-        |call| Box::pin(brokers(call)),
+        |call| Box::pin(show_brokers(call)),
     )
     .one_of(&["brokerAddr", "cluster"]),
     MqadminCommand::query(
         "getParentTopicInfo",
         "The number of a topic's lite topics, their expiration, and its groups",
         &[PARENT],
-        |call| Box::pin(parent(call)),
+        |call| Box::pin(show_parent_topic(call)),
     ),
     MqadminCommand::query(
         "getLiteTopicInfo",
@@ -45,7 +46,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             required('l', "liteTopic", "Name of the lite topic"),
             flag('s', "showClientId", "Also the ids of the subscribers"),
         ],
-        |call| Box::pin(lite_topic(call)),
+        |call| Box::pin(show_lite_topic(call)),
     ),
     MqadminCommand::query(
         "getLiteClientInfo",
@@ -56,7 +57,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             required('c', "clientId", "Client id"),
             flag('s', "showDetail", "Also the names of its lite topics"),
         ],
-        |call| Box::pin(client(call)),
+        |call| Box::pin(show_client(call)),
     ),
     MqadminCommand::query(
         "getLiteGroupInfo",
@@ -67,7 +68,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             value('l', "liteTopic", "Only in this lite topic"),
             value('k', "topK", "Lite topics of each broker (default: 20)"),
         ],
-        |call| Box::pin(group(call)),
+        |call| Box::pin(show_group(call)),
     ),
     MqadminCommand::action(
         "triggerLiteDispatch",
@@ -82,7 +83,8 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-/// The response of each broker of the parent topic, by broker name.
+/// Calls `ask` with the address of each broker of the parent topic. Returns the responses by broker
+/// name.
 async fn ask_each<T>(
     call: &MqadminCommandContext,
     ask: impl AsyncFn(&str) -> admin::Result<T>,
@@ -104,11 +106,12 @@ fn print_row(format: &str, cells: &Value) {
     );
 }
 
-/// Prints the titles of a table, which are separated by `|`.
+/// Prints the heading of a table. `titles` are separated by `|`.
 fn print_heading(format: &str, titles: &str) {
     print_row(format, &titles.split('|').collect());
 }
 
+/// Formats a timestamp as local time, or returns `unknown` if it is not set.
 fn time_or(ms: i64, unknown: &str) -> String {
     if ms > 0 {
         java::time(ms)
@@ -123,20 +126,22 @@ fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     format!("[{}]", items.join(", "))
 }
 
-async fn brokers(call: MqadminCommandContext) -> Result<()> {
+async fn show_brokers(call: MqadminCommandContext) -> Result<()> {
     const ROW: &str = "%-30s %-17s %-10s %-14s %-20s %-17s %-15s %-18s %-15s";
-    let mut found = BTreeMap::new();
+    let mut responses = BTreeMap::new();
     for address in call.masters(BROKER.long, "cluster").await? {
         let info = call.admin.broker_lite_info(&address).await?;
-        found.insert(address, info);
+        responses.insert(address, info);
     }
-    call.output.show(&found, || {
+
+    call.output.show(&responses, || {
         print_heading(
             ROW,
             "#Broker|#Store Type|#Max LMQ|#Current LMQ|#SubscriptionCount|#OrderInfoCount|\
              #CQTableSize|#OffsetTableSize|#eventMapSize",
         );
-        for (address, info) in &found {
+
+        for (address, info) in &responses {
             let cells = json!([
                 address,
                 info.store_type,
@@ -149,6 +154,7 @@ async fn brokers(call: MqadminCommandContext) -> Result<()> {
                 info.event_map_size,
             ]);
             print_row(ROW, &cells);
+
             if call.has("showDetail") {
                 say!("Topic Meta: {}", json!(info.topic_meta));
                 say!("Group Meta: {}\n", json!(info.group_meta));
@@ -157,15 +163,16 @@ async fn brokers(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn parent(call: MqadminCommandContext) -> Result<()> {
+async fn show_parent_topic(call: MqadminCommandContext) -> Result<()> {
     const ROW: &str = "%-50.40s %-8s %-14s %-14s %-100s ";
     let topic = call.require(PARENT.long);
     let ask = async |address: &str| call.admin.parent_topic_info(address, topic).await;
-    let found = ask_each(&call, ask).await?;
-    call.output.show(&found, || {
+    let responses = ask_each(&call, ask).await?;
+
+    call.output.show(&responses, || {
         say!("Parent Topic Info: [{topic}]");
         print_heading(ROW, "#Broker Name|#TTL|#Lite Count|#LMQ NUM|#GROUPS");
-        for (broker, info) in &found {
+        for (broker, info) in &responses {
             let groups = list(&info.groups);
             let cells = json!([
                 broker,
@@ -179,20 +186,22 @@ async fn parent(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn lite_topic(call: MqadminCommandContext) -> Result<()> {
+async fn show_lite_topic(call: MqadminCommandContext) -> Result<()> {
     const ROW: &str = "%-50.40s %-14s %-14s %-30s %-12s %-18s ";
     let topic = call.require(PARENT.long);
     let name = call.require("liteTopic");
     let ask = async |address: &str| call.admin.lite_topic_info(address, topic, name).await;
-    let found = ask_each(&call, ask).await?;
-    call.output.show(&found, || {
+    let responses = ask_each(&call, ask).await?;
+
+    call.output.show(&responses, || {
         let queue = protocol::lite::queue_name(topic, name);
         say!("Lite Topic Info: [{topic}] [{name}] [{queue}]");
         print_heading(
             ROW,
             "#Broker Name|#MinOffset|#MaxOffset|#LastUpdate|#Sharding|#SubClientCount",
         );
-        for (broker, info) in &found {
+
+        for (broker, info) in &responses {
             let cells = json!([
                 broker,
                 info.topic_offset.min_offset,
@@ -202,16 +211,19 @@ async fn lite_topic(call: MqadminCommandContext) -> Result<()> {
                 info.subscriber.len(),
             ]);
             print_row(ROW, &cells);
+
             if call.has("showClientId") {
-                let clients = info.subscriber.iter();
-                let clients = list(clients.map(|c| format!("{}@{}", c.client_id, c.group)));
-                say!("{}", sanitize(&clients));
+                let clients = info
+                    .subscriber
+                    .iter()
+                    .map(|client| format!("{}@{}", client.client_id, client.group));
+                say!("{}", sanitize(&list(clients)));
             }
         }
     })
 }
 
-async fn client(call: MqadminCommandContext) -> Result<()> {
+async fn show_client(call: MqadminCommandContext) -> Result<()> {
     const ROW: &str = "%-30s %-20s %-30s %-30s ";
     let header = GetLiteClientInfoRequestHeader {
         parent_topic: call.require(PARENT.long).to_owned(),
@@ -220,8 +232,9 @@ async fn client(call: MqadminCommandContext) -> Result<()> {
         max_count: None,
     };
     let ask = async |address: &str| call.admin.lite_client_info(address, &header).await;
-    let found = ask_each(&call, ask).await?;
-    call.output.show(&found, || {
+    let responses = ask_each(&call, ask).await?;
+
+    call.output.show(&responses, || {
         let topic = &header.parent_topic;
         let group = &header.group;
         let client = &header.client_id;
@@ -230,7 +243,8 @@ async fn client(call: MqadminCommandContext) -> Result<()> {
             ROW,
             "#Broker|#LiteTopicCount|#LastAccessTime|#LastConsumeTime",
         );
-        for (broker, info) in &found {
+
+        for (broker, info) in &responses {
             let count = info.lite_topic_count;
             let cells = json!([
                 broker,
@@ -243,6 +257,7 @@ async fn client(call: MqadminCommandContext) -> Result<()> {
                 time_or(info.last_consume_time, "N/A"),
             ]);
             print_row(ROW, &cells);
+
             if call.has("showDetail") && count >= 0 {
                 say!("Lite Topics: {}\n", list(&info.lite_topic_set));
             }
@@ -250,34 +265,39 @@ async fn client(call: MqadminCommandContext) -> Result<()> {
     })
 }
 
-async fn group(call: MqadminCommandContext) -> Result<()> {
+async fn show_group(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require(PARENT.long);
     let group = call.require(GROUP.long);
-    let name = call.get("liteTopic").filter(|name| !name.is_empty());
+    let lite_topic = call
+        .get("liteTopic")
+        .filter(|lite_topic| !lite_topic.is_empty());
     let top_k = call.number("topK")?.unwrap_or(DEFAULT_TOP_K);
     let ask = async |address: &str| {
         call.admin
-            .lite_group_info(address, group, name, top_k)
+            .lite_group_info(address, group, lite_topic, top_k)
             .await
     };
-    let found = ask_each(&call, ask).await?;
-    call.output.show(&found, || {
+    let responses = ask_each(&call, ask).await?;
+
+    call.output.show(&responses, || {
         say!("Lite Group Info: [{group}] [{topic}]");
-        if name.is_some() {
-            print_offsets(&found);
+        if lite_topic.is_some() {
+            print_offsets(&responses);
         }
-        let all = merge_lite_lag(found.values());
+
+        let total = merge_lite_lag(responses.values());
         let now = jiff::Timestamp::now().as_millisecond();
-        let earliest = match all.earliest_unconsumed_timestamp {
+        let earliest_ms = match total.earliest_unconsumed_timestamp {
             ms if ms > 0 => ms.min(now),
             _ => now,
         };
-        say!("Total Lag Count: {}", all.total_lag_count);
-        let seconds = (now - earliest) / 1_000;
-        say!("Min Unconsumed Timestamp: {earliest} ({seconds} s ago)\n");
-        if name.is_none() {
-            print_ranking("------TopK by lag count-----", &all.lag_count_top_k);
-            print_ranking("\n------TopK by lag time------", &all.lag_timestamp_top_k);
+        say!("Total Lag Count: {}", total.total_lag_count);
+        let age_seconds = (now - earliest_ms) / 1_000;
+        say!("Min Unconsumed Timestamp: {earliest_ms} ({age_seconds} s ago)\n");
+
+        if lite_topic.is_none() {
+            print_ranking("------TopK by lag count-----", &total.lag_count_top_k);
+            print_ranking("\n------TopK by lag time------", &total.lag_timestamp_top_k);
         }
     })
 }
@@ -317,18 +337,21 @@ async fn dispatch(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require(PARENT.long);
     let group = call.require(GROUP.long);
     let mut brokers = route_brokers(&call.admin.require_route(topic).await?);
-    if let Some(only) = call.get("brokerName") {
-        brokers.retain(|broker, _| broker == only);
+    if let Some(selected_broker) = call.get("brokerName") {
+        brokers.retain(|broker, _| broker == selected_broker);
         anyhow::ensure!(
             !brokers.is_empty(),
-            "broker {only} does not have the topic {topic}"
+            "broker {selected_broker} does not have the topic {topic}"
         );
     }
+
     say!("Group And Topic Info: [{group}] [{topic}]\n");
     for (broker, address) in brokers {
         let client = call.get("clientId");
-        let sent = call.admin.trigger_lite_dispatch(&address, group, client);
-        sent.await.with_context(|| broker.clone())?;
+        call.admin
+            .trigger_lite_dispatch(&address, group, client)
+            .await
+            .with_context(|| broker.clone())?;
         print_row("%-30s %-12s", &json!([broker, "dispatched"]));
     }
     Ok(())

@@ -37,7 +37,8 @@ const TAGS: super::MqadminOptionSpec = value('s', "subExpression", "Only these t
 const CHARSET: super::MqadminOptionSpec = value('c', "charsetName", "UTF-8, the only one there is");
 /// The number of messages per pull request.
 const BATCH: i32 = 32;
-/// Several messages can have the same unique id, because retries keep it.
+/// The most messages that a query by unique id returns. Several messages can have the same unique
+/// id, because retries keep it.
 const MAX_MESSAGES_PER_ID: i32 = 32;
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
@@ -62,7 +63,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             value('f', "bodyFormat", "UTF-8: with the body as text"),
             ROUTE_OF,
         ],
-        |call| Box::pin(by_id(call)),
+        |call| Box::pin(query_by_id(call)),
     ),
     MqadminCommand::query(
         "queryMsgByKey",
@@ -85,7 +86,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
                 "The last index key of a broker's page: its next page",
             ),
         ],
-        |call| Box::pin(by_key(call)),
+        |call| Box::pin(query_by_key(call)),
     ),
     MqadminCommand::query(
         "queryMsgByUniqueKey",
@@ -102,7 +103,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             flag('a', "showAll", "Every message of this id: a retry keeps it"),
             ROUTE_OF,
         ],
-        |call| Box::pin(by_unique_key(call)),
+        |call| Box::pin(query_by_unique_key(call)),
     ),
     MqadminCommand::query(
         "queryMsgByOffset",
@@ -114,7 +115,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             required('o', "offset", "Offset"),
             value('f', "bodyFormat", "UTF-8: with the body as text"),
         ],
-        |call| Box::pin(by_offset(call)),
+        |call| Box::pin(query_by_offset(call)),
     ),
     MqadminCommand::query(
         "queryMsgTraceById",
@@ -130,7 +131,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             END,
             value('c', "maxNum", "At most so many reports (default: 64)"),
         ],
-        |call| Box::pin(trace(call)),
+        |call| Box::pin(query_trace(call)),
     ),
     MqadminCommand::query(
         "printMsg",
@@ -144,7 +145,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             value('d', "printBody", "false: without the bodies"),
             value('l', "lmqParentTopic", "Another topic, whose route is taken"),
         ],
-        |call| Box::pin(print(call)),
+        |call| Box::pin(print_topic(call)),
     ),
     MqadminCommand::query(
         "printMsgByQueue",
@@ -197,16 +198,17 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
                 "With this group's subscription, and whether it takes each message",
             ),
         ],
-        |call| Box::pin(entries(call)),
+        |call| Box::pin(query_consume_queue_entries(call)),
     ),
 ];
 
-fn named<'a>(message: &'a MessageExt, name: &str) -> &'a str {
+/// The value of a message property, or `null` as Java prints it.
+fn property_or_null<'a>(message: &'a MessageExt, name: &str) -> &'a str {
     message.properties.get(name).map_or("null", String::as_str)
 }
 
-/// The state of a message for one group, and the reason if the state is unknown (upstream:
-/// `messageTrackDetail`).
+/// Whether a group has consumed a message (upstream: `messageTrackDetail`). Returns the name of
+/// upstream's `TrackType` and, if the group is offline or cannot be queried, the reason.
 async fn track(
     call: &MqadminCommandContext,
     route: &TopicRouteData,
@@ -224,47 +226,58 @@ async fn track(
     if members.consume_type == ConsumeType::ConsumeActively {
         return ("PULL", None);
     }
+
     let stats = match super::consumer::consume_stats(call, group, Some(&message.topic)).await {
         Ok(stats) => stats,
         Err(error) => return ("UNKNOWN", Some(format!("{error:#}"))),
     };
-    // Every broker has a queue with this number. `store_host` identifies the broker.
-    let store = message.store_host.to_string();
-    let names = route
+
+    // A queue id is unique only within a broker, so find the broker by the message's `store_host`.
+    let store_host = message.store_host.to_string();
+    let brokers: Vec<&str> = route
         .broker_datas
         .iter()
-        .filter(|b| b.broker_addrs.values().any(|address| *address == store));
-    let brokers: Vec<&str> = names.map(|broker| broker.broker_name.as_str()).collect();
+        .filter(|broker| {
+            broker
+                .broker_addrs
+                .values()
+                .any(|address| *address == store_host)
+        })
+        .map(|broker| broker.broker_name.as_str())
+        .collect();
     (track_type(message, &brokers, &members, &stats), None)
 }
 
-/// The optional lines when a message is printed.
+/// Which optional lines are printed for a message.
 struct MessagePrintOptions {
-    /// `queryMsgByUniqueKey` does not print the offset id.
+    /// False for `queryMsgByUniqueKey`, which does not print the offset id.
     prints_offset_msg_id: bool,
     prints_body: bool,
 }
 
+/// Prints messages in detail, each with its consumption state in every group of its topic.
 async fn show(
     call: &MqadminCommandContext,
     route: &TopicRouteData,
-    found: &[MessageExt],
-    details: MessagePrintOptions,
+    messages: &[MessageExt],
+    options: MessagePrintOptions,
 ) -> Result<()> {
     let mut values = Vec::new();
-    for message in found {
+    for message in messages {
         let mut tracks = Vec::new();
         for group in groups_of(call, route, &message.topic).await? {
-            let (kind, why) = track(call, route, message, &group).await;
-            tracks.push(json!({"consumerGroup": group, "trackType": kind, "exceptionDesc": why}));
+            let (kind, reason) = track(call, route, message, &group).await;
+            tracks
+                .push(json!({"consumerGroup": group, "trackType": kind, "exceptionDesc": reason}));
         }
         let mut value = as_json(message);
         value["tracks"] = tracks.into();
         values.push(value);
     }
+
     call.output.show(&values, || {
-        for (message, value) in found.iter().zip(&values) {
-            details.print(
+        for (message, value) in messages.iter().zip(&values) {
+            options.print(
                 message,
                 value["tracks"].as_array().map_or(&[], Vec::as_slice),
             );
@@ -273,34 +286,42 @@ async fn show(
 }
 
 impl MessagePrintOptions {
-    fn print(&self, m: &MessageExt, tracks: &[Value]) {
-        let bracketed = |name| format!("[{}]", named(m, name));
+    fn print(&self, message: &MessageExt, tracks: &[Value]) {
+        let bracketed = |name| format!("[{}]", property_or_null(message, name));
         let rows = [
-            ("OffsetID:", m.msg_id.clone()),
-            ("Topic:", m.topic.clone()),
+            ("OffsetID:", message.msg_id.clone()),
+            ("Topic:", message.topic.clone()),
             ("Tags:", bracketed(property::TAGS)),
             ("Keys:", bracketed(property::KEYS)),
-            ("Queue ID:", m.queue_id.to_string()),
-            ("Queue Offset:", m.queue_offset.to_string()),
-            ("CommitLog Offset:", m.physical_offset.to_string()),
-            ("Reconsume Times:", m.reconsume_times.to_string()),
-            ("Born Timestamp:", java::time(m.born_timestamp)),
-            ("Store Timestamp:", java::time(m.store_timestamp)),
-            ("Born Host:", m.born_host.to_string()),
-            ("Store Host:", m.store_host.to_string()),
-            ("System Flag:", m.sys_flag.to_string()),
-            ("Properties:", java::map(&m.properties)),
+            ("Queue ID:", message.queue_id.to_string()),
+            ("Queue Offset:", message.queue_offset.to_string()),
+            ("CommitLog Offset:", message.physical_offset.to_string()),
+            ("Reconsume Times:", message.reconsume_times.to_string()),
+            ("Born Timestamp:", java::time(message.born_timestamp)),
+            ("Store Timestamp:", java::time(message.store_timestamp)),
+            ("Born Host:", message.born_host.to_string()),
+            ("Store Host:", message.store_host.to_string()),
+            ("System Flag:", message.sys_flag.to_string()),
+            ("Properties:", java::map(&message.properties)),
         ];
-        for (name, value) in rows.iter().skip(usize::from(!self.prints_offset_msg_id)) {
+        // The offset id is the first row.
+        let skipped_rows = usize::from(!self.prints_offset_msg_id);
+        for (name, value) in rows.iter().skip(skipped_rows) {
             say!("{name:<20} {value}");
         }
-        match body_file(m) {
+
+        match write_body_file(message) {
             Ok(path) => say!("{:<20} {path}", "Message Body Path:"),
             Err(error) => eprintln!("mqadmin: {error:#}"),
         }
         if self.prints_body {
-            say!("{:<20} {}", "Message Body:", shown_body(m, usize::MAX));
+            say!(
+                "{:<20} {}",
+                "Message Body:",
+                shown_body(message, usize::MAX)
+            );
         }
+
         say!("\n");
         if tracks.is_empty() {
             say!("WARN: No Consumer");
@@ -317,10 +338,11 @@ impl MessagePrintOptions {
     }
 }
 
-/// Writes the body to the same file as Apache's tool, because scripts may read it.
-fn body_file(message: &MessageExt) -> Result<String> {
+/// Writes the body to the same file as Apache's tool, because scripts may read it. Returns the
+/// path.
+fn write_body_file(message: &MessageExt) -> Result<String> {
     const BODY_DIR: &str = "/tmp/rocketmq/msgbodys";
-    // The id comes from the network and becomes a part of the path.
+    // The id is untrusted and becomes part of a path, so keep only letters and digits.
     let id: String = message
         .unique_id()
         .chars()
@@ -333,12 +355,13 @@ fn body_file(message: &MessageExt) -> Result<String> {
     Ok(path)
 }
 
+/// Whether `--bodyFormat` is given. Fails if it is not UTF-8.
 fn wants_body(call: &MqadminCommandContext) -> Result<bool> {
-    utf8(call.get("bodyFormat"))?;
+    require_utf8(call.get("bodyFormat"))?;
     Ok(call.get("bodyFormat").is_some())
 }
 
-fn utf8(charset: Option<&str>) -> Result<()> {
+fn require_utf8(charset: Option<&str>) -> Result<()> {
     match charset {
         Some(other)
             if !other.eq_ignore_ascii_case("utf-8") && !other.eq_ignore_ascii_case("utf8") =>
@@ -356,11 +379,12 @@ async fn route_for(call: &MqadminCommandContext, topic: &str) -> Result<TopicRou
     Ok(call.admin.require_route(routed).await?)
 }
 
-async fn by_id(call: MqadminCommandContext) -> Result<()> {
+async fn query_by_id(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = route_for(&call, topic).await?;
-    let body = wants_body(&call)?;
-    let mut found = Vec::new();
+    let prints_body = wants_body(&call)?;
+
+    let mut messages = Vec::new();
     for id in call
         .require("msgId")
         .split(',')
@@ -368,31 +392,38 @@ async fn by_id(call: MqadminCommandContext) -> Result<()> {
         .filter(|id| !id.is_empty())
     {
         let message = call.admin.find_message(&route, topic, id).await?;
-        found.push(message.with_context(|| format!("{topic} has no message with the id {id}"))?);
+        messages.push(message.with_context(|| format!("{topic} has no message with the id {id}"))?);
     }
+
     if let (Some(group), Some(client)) = (call.get("consumerGroup"), call.get("clientId")) {
-        return consume_directly(&call, &route, &found, group, client).await;
+        return consume_directly(&call, &route, &messages, group, client).await;
     }
     if call.parse_bool("sendMessage") == Some(true) {
-        let mut producer = MqadminProducer::new(call.admin.clone(), "ReSendMsgById");
-        for message in &found {
-            let (queue, id, sent) = producer.resend(message).await?;
-            say!(
-                "prepare resend msg. originalMsgId={} SendResult [sendStatus={}, msgId={id}, offsetMsgId={}, messageQueue={}, queueOffset={}]",
-                message.unique_id(),
-                sent.status,
-                sent.header.msg_id,
-                java::queue(&queue),
-                sent.header.queue_offset
-            );
-        }
-        return Ok(());
+        return resend(&call, &messages).await;
     }
-    let details = MessagePrintOptions {
+
+    let options = MessagePrintOptions {
         prints_offset_msg_id: true,
-        prints_body: body,
+        prints_body,
     };
-    show(&call, &route, &found, details).await
+    show(&call, &route, &messages, options).await
+}
+
+/// Sends stored messages to their topics again, and prints each result.
+async fn resend(call: &MqadminCommandContext, messages: &[MessageExt]) -> Result<()> {
+    let mut producer = MqadminProducer::new(call.admin.clone(), "ReSendMsgById");
+    for message in messages {
+        let (queue, id, result) = producer.resend(message).await?;
+        say!(
+            "prepare resend msg. originalMsgId={} SendResult [sendStatus={}, msgId={id}, offsetMsgId={}, messageQueue={}, queueOffset={}]",
+            message.unique_id(),
+            result.status,
+            result.header.msg_id,
+            java::queue(&queue),
+            result.header.queue_offset
+        );
+    }
+    Ok(())
 }
 
 /// Sends stored messages to one consumer, which consumes them at once. The offsets of the group do
@@ -400,31 +431,32 @@ async fn by_id(call: MqadminCommandContext) -> Result<()> {
 async fn consume_directly(
     call: &MqadminCommandContext,
     route: &TopicRouteData,
-    found: &[MessageExt],
+    messages: &[MessageExt],
     group: &str,
     client: &str,
 ) -> Result<()> {
     let info = running_info(call, group, client, false).await?;
-    if info
+    let is_push_consumer = info
         .properties
         .get("PROP_CONSUME_TYPE")
-        .is_none_or(|kind| kind != "CONSUME_PASSIVELY")
-    {
+        .is_some_and(|kind| kind == "CONSUME_PASSIVELY");
+    if !is_push_consumer {
         bail!("{client} is no push consumer: only those can be handed a message");
     }
-    for message in found {
+
+    for message in messages {
         let host = message.store_host.to_string();
-        let data = route
+        let broker = route
             .broker_datas
             .iter()
-            .find(|broker| broker.broker_addrs.values().any(|a| *a == host));
-        let data =
-            data.with_context(|| format!("{host}, which stored the message, is not there"))?;
-        let address = select_broker_addr(route, &data.broker_name).unwrap_or(host);
+            .find(|broker| broker.broker_addrs.values().any(|a| *a == host))
+            .with_context(|| format!("{host}, which stored the message, is not there"))?;
+        let address = select_broker_addr(route, &broker.broker_name).unwrap_or(host);
         let result = call
             .admin
-            .consume_directly(&address, group, client, message, &data.broker_name)
+            .consume_directly(&address, group, client, message, &broker.broker_name)
             .await?;
+
         let text = |value: &Option<String>| value.clone().unwrap_or("null".to_owned());
         say!(
             "ConsumeMessageDirectlyResult [order={}, autoCommit={}, consumeResult={}, remark={}, spentTimeMills={}]",
@@ -448,7 +480,7 @@ const KEYS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-/// The same in 5.4 and newer, with the key from which a search goes on.
+/// The [`KEYS`] table of 5.4 and newer. It adds the index key, from which a paged query continues.
 const INDEX_KEYS: MqadminTableLayout = MqadminTableLayout {
     heading_format: "%-50s %4s %40s %s",
     row_format: "%-50s %4d %40d %s",
@@ -460,13 +492,14 @@ const INDEX_KEYS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn by_key(call: MqadminCommandContext) -> Result<()> {
+async fn query_by_key(call: MqadminCommandContext) -> Result<()> {
     const HOUR_MS: i64 = 3_600_000;
     let topic = call.require("topic");
     let key = call.require("msgKey");
     let route = route_for(&call, topic).await?;
+
     let key_type = call.get("keyType").unwrap_or("K");
-    let (kind, what) = match key_type {
+    let (kind, kind_name) = match key_type {
         "K" => (MessageKeyKind::Key, "key"),
         "T" => (MessageKeyKind::Tag, "tag"),
         other => bail!("--keyType is K for a key or T for a tag, not {other}"),
@@ -478,26 +511,20 @@ async fn by_key(call: MqadminCommandContext) -> Result<()> {
         previous_page_last_key: call.get("lastKey"),
         ..MessageKeyQuery::new(topic, kind, key, call.number("maxNum")?.unwrap_or(64))
     };
-    let is_paged = call
-        .get("keyType")
-        .or(query.previous_page_last_key)
-        .is_some();
-    let mut found = Vec::new();
-    if is_paged {
-        for address in route_brokers(&route).values() {
-            let mut page = call.admin.query_message(address, &query).await?;
-            page.sort_by_key(|message| std::cmp::Reverse(message.physical_offset));
-            found.extend(page);
-        }
+
+    let is_paged = call.get("keyType").is_some() || query.previous_page_last_key.is_some();
+    let mut messages = if is_paged {
+        query_pages(&call, &route, &query).await?
     } else {
-        found = call.admin.query_topic(&route, &query).await?;
+        call.admin.query_topic(&route, &query).await?
+    };
+    retain_in_time_range(&call, &mut messages)?;
+    if messages.is_empty() {
+        bail!("{topic} has no message with the {kind_name} {key}");
     }
-    retain_in_time_range(&call, &mut found)?;
-    if found.is_empty() {
-        bail!("{topic} has no message with the {what} {key}");
-    }
+
     let mut listing = MqadminTable::new(if is_paged { &INDEX_KEYS } else { &KEYS });
-    for message in &found {
+    for message in &messages {
         let id = message.unique_id();
         let position = message.physical_offset;
         let queue = json!(message.queue_id);
@@ -510,142 +537,167 @@ async fn by_key(call: MqadminCommandContext) -> Result<()> {
             listing.row([json!(id), queue, offset]);
         }
     }
-    let values: Vec<Value> = found.iter().map(as_json).collect();
+
+    let values: Vec<Value> = messages.iter().map(as_json).collect();
     call.output
         .show(&values, || crate::output::print(&listing.text()))
 }
 
-fn retain_in_time_range(call: &MqadminCommandContext, found: &mut Vec<MessageExt>) -> Result<()> {
+/// Fetches one page of results from each broker of the route. Each page is sorted newest first.
+async fn query_pages(
+    call: &MqadminCommandContext,
+    route: &TopicRouteData,
+    query: &MessageKeyQuery<'_>,
+) -> Result<Vec<MessageExt>> {
+    let mut messages = Vec::new();
+    for address in route_brokers(route).values() {
+        let mut page = call.admin.query_message(address, query).await?;
+        page.sort_by_key(|message| std::cmp::Reverse(message.physical_offset));
+        messages.extend(page);
+    }
+    Ok(messages)
+}
+
+fn retain_in_time_range(
+    call: &MqadminCommandContext,
+    messages: &mut Vec<MessageExt>,
+) -> Result<()> {
     let begin = call.time("beginTimestamp")?;
     let end = call.time("endTimestamp")?;
-    found.retain(|m| {
-        begin.is_none_or(|at| m.store_timestamp >= at)
-            && end.is_none_or(|at| m.store_timestamp <= at)
+    messages.retain(|m| {
+        begin.is_none_or(|ms| m.store_timestamp >= ms)
+            && end.is_none_or(|ms| m.store_timestamp <= ms)
     });
     Ok(())
 }
 
-async fn by_unique_key(call: MqadminCommandContext) -> Result<()> {
+async fn query_by_unique_key(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let id = call.require("msgId");
     let route = route_for(&call, topic).await?;
-    let mut found = call
-        .admin
-        .query_topic(
-            &route,
-            &MessageKeyQuery::new(topic, MessageKeyKind::UniqueKey, id, MAX_MESSAGES_PER_ID),
-        )
-        .await?;
-    if found.is_empty() {
+
+    let query = MessageKeyQuery::new(topic, MessageKeyKind::UniqueKey, id, MAX_MESSAGES_PER_ID);
+    let mut messages = call.admin.query_topic(&route, &query).await?;
+    if messages.is_empty() {
         bail!("{topic} has no message with the unique id {id}");
     }
     if !call.has("showAll") {
-        found.truncate(1);
+        messages.truncate(1);
     }
+
     if let (Some(group), Some(client)) = (call.get("consumerGroup"), call.get("clientId")) {
-        return consume_directly(&call, &route, &found[..1], group, client).await;
+        return consume_directly(&call, &route, &messages[..1], group, client).await;
     }
-    let details = MessagePrintOptions {
+
+    let options = MessagePrintOptions {
         prints_offset_msg_id: false,
         prints_body: false,
     };
-    show(&call, &route, &found, details).await
+    show(&call, &route, &messages, options).await
 }
 
-async fn by_offset(call: MqadminCommandContext) -> Result<()> {
+async fn query_by_offset(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
-    let name = call.require("brokerName");
+    let broker_name = call.require("brokerName");
     let route = call.admin.require_route(topic).await?;
     let queue_id: i32 = call.require_number("queueId")?;
     let offset: i64 = call.require_number("offset")?;
-    let address = select_broker_addr(&route, name)
-        .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
-    let (found, _) = call
+
+    let address = select_broker_addr(&route, broker_name)
+        .with_context(|| format!("{topic} has no queue on a broker {broker_name}"))?;
+    let (messages, _) = call
         .admin
         .pull(&address, topic, queue_id, offset, 1)
         .await?;
-    if found.is_empty() {
-        bail!("queue {queue_id} of {topic} on {name} has no message at offset {offset}");
+    if messages.is_empty() {
+        bail!("queue {queue_id} of {topic} on {broker_name} has no message at offset {offset}");
     }
-    let details = MessagePrintOptions {
+
+    let options = MessagePrintOptions {
         prints_offset_msg_id: true,
         prints_body: wants_body(&call)?,
     };
-    show(&call, &route, &found, details).await
+    show(&call, &route, &messages, options).await
 }
 
 const TRACE: &str = "%-10s %-20s %-20s %-20s %-10s %-10s";
 
-async fn trace(call: MqadminCommandContext) -> Result<()> {
+async fn query_trace(call: MqadminCommandContext) -> Result<()> {
     let topic = call.get("traceTopic").unwrap_or(TRACE_TOPIC);
     let id = call.require("msgId");
     let route = call.admin.require_route(topic).await?;
-    let mut found = call
-        .admin
-        .query_topic(
-            &route,
-            &MessageKeyQuery::new(
-                topic,
-                MessageKeyKind::Key,
-                id,
-                call.number("maxNum")?.unwrap_or(64),
-            ),
-        )
-        .await?;
-    retain_in_time_range(&call, &mut found)?;
-    let mut produced = Vec::new();
-    let mut consumed: BTreeMap<String, Vec<[Value; 6]>> = BTreeMap::new();
-    for message in &found {
-        for report in message.trace_records(id) {
-            let kind = match report.trace_type {
+    let max_count = call.number("maxNum")?.unwrap_or(64);
+    let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, id, max_count);
+    let mut trace_messages = call.admin.query_topic(&route, &query).await?;
+    retain_in_time_range(&call, &mut trace_messages)?;
+
+    let mut producer_rows = Vec::new();
+    let mut consumer_rows: BTreeMap<String, Vec<TraceRow>> = BTreeMap::new();
+    for message in &trace_messages {
+        for record in message.trace_records(id) {
+            let kind = match record.trace_type {
                 TraceType::Pub => "Pub",
                 TraceType::SubBefore => continue,
                 TraceType::SubAfter => "Sub",
             };
             let row = [
                 json!(kind),
-                json!(report.group),
-                json!(report.client_host),
-                json!(report.time_ms.map(java::seconds)),
-                json!(format!("{}ms", report.cost_ms)),
-                json!(if report.success { "success" } else { "failed" }),
+                json!(record.group),
+                json!(record.client_host),
+                json!(record.time_ms.map(java::seconds)),
+                json!(format!("{}ms", record.cost_ms)),
+                json!(if record.success { "success" } else { "failed" }),
             ];
-            if report.trace_type == TraceType::Pub {
-                produced.push(row)
+            if record.trace_type == TraceType::Pub {
+                producer_rows.push(row)
             } else {
-                consumed.entry(report.group).or_default().push(row)
+                consumer_rows.entry(record.group).or_default().push(row)
             }
         }
     }
-    let names = ["type", "group", "clientHost", "time", "cost", "status"];
-    let object = |row: &[Value; 6]| -> Value {
-        let pairs = names
-            .iter()
-            .map(|name| (*name).to_owned())
-            .zip(row.iter().cloned());
-        Value::Object(pairs.collect())
-    };
-    let json: Vec<Value> = produced
+
+    let json: Vec<Value> = producer_rows
         .iter()
-        .chain(consumed.values().flatten())
-        .map(object)
+        .chain(consumer_rows.values().flatten())
+        .map(trace_row_json)
         .collect();
-    call.output.show(&json, || {
-        let heading = |group, time| {
-            let titles = ["#Type", group, "#ClientHost", time, "#CostTimes", "#Status"];
-            say!("{}", java::format(TRACE, &titles.map(|title| json!(title))));
-        };
-        for row in &produced {
-            heading("#ProducerGroup", "#SendTime");
-            say!("{}\n", java::format(TRACE, row));
+    call.output
+        .show(&json, || print_trace(&producer_rows, &consumer_rows))
+}
+
+/// The cells of one trace record, in the order of the printed columns.
+type TraceRow = [Value; 6];
+
+fn trace_row_json(row: &TraceRow) -> Value {
+    let names = ["type", "group", "clientHost", "time", "cost", "status"].map(str::to_owned);
+    Value::Object(names.into_iter().zip(row.iter().cloned()).collect())
+}
+
+/// Prints one table for each producer record, and then one for each consumer group.
+fn print_trace(producer_rows: &[TraceRow], consumer_rows: &BTreeMap<String, Vec<TraceRow>>) {
+    let print_heading = |group_title: &str, time_title: &str| {
+        let titles = [
+            "#Type",
+            group_title,
+            "#ClientHost",
+            time_title,
+            "#CostTimes",
+            "#Status",
+        ];
+        say!("{}", java::format(TRACE, &titles.map(|title| json!(title))));
+    };
+
+    for row in producer_rows {
+        print_heading("#ProducerGroup", "#SendTime");
+        say!("{}\n", java::format(TRACE, row));
+    }
+    for rows in consumer_rows.values() {
+        print_heading("#ConsumerGroup", "#ConsumerTime");
+        for row in rows {
+            say!("{}", java::format(TRACE, row));
         }
-        for rows in consumed.values() {
-            heading("#ConsumerGroup", "#ConsumerTime");
-            rows.iter()
-                .for_each(|row| say!("{}", java::format(TRACE, row)));
-            say!();
-        }
-    })
+        say!();
+    }
 }
 
 /// The part of a queue that a command reads: all of it, or the messages between two times.
@@ -662,61 +714,70 @@ impl QueueReadRange {
         queue: MessageQueue,
         address: String,
     ) -> Result<Self> {
-        let at = |time| {
+        let offset_at = |time| {
             call.admin
                 .search_offset(&address, &queue.topic, queue.queue_id, time)
         };
-        let offset = match call.time("beginTimestamp")? {
-            Some(time) => at(time).await?,
+
+        let start_offset = match call.time("beginTimestamp")? {
+            Some(time) => offset_at(time).await?,
             None => {
                 call.admin
                     .min_offset(&address, &queue.topic, queue.queue_id)
                     .await?
             }
         };
-        let end = match call.time("endTimestamp")? {
-            Some(time) => at(time).await?,
+        let end_offset = match call.time("endTimestamp")? {
+            Some(time) => offset_at(time).await?,
             None => {
                 call.admin
                     .max_offset(&address, &queue.topic, queue.queue_id)
                     .await?
             }
         };
+
         Ok(Self {
             queue,
             broker_address: address,
-            start_offset: offset,
-            end_offset: end,
+            start_offset,
+            end_offset,
         })
     }
 
+    /// Pulls up to `max_count` messages and advances `start_offset` past them. Also returns the name of
+    /// upstream's `PullStatus`.
     async fn pull(
         &mut self,
         call: &MqadminCommandContext,
-        most: i32,
+        max_count: i32,
     ) -> Result<(Vec<MessageExt>, &'static str)> {
         let MessageQueue {
             topic, queue_id, ..
         } = &self.queue;
-        let (found, header) = call
+        let (messages, header) = call
             .admin
             .pull(
                 &self.broker_address,
                 topic,
                 *queue_id,
                 self.start_offset,
-                most,
+                max_count,
             )
             .await?;
-        let status = status(&found, self.start_offset, &header);
+
+        let status = pull_status(&messages, self.start_offset, &header);
         self.start_offset = header.next_begin_offset;
-        Ok((found, status))
+        Ok((messages, status))
     }
 }
 
-/// Upstream's `PullStatus`.
-fn status(found: &[MessageExt], offset: i64, header: &PullMessageResponseHeader) -> &'static str {
-    if !found.is_empty() {
+/// The name of upstream's `PullStatus` for the result of a pull at `offset`.
+fn pull_status(
+    messages: &[MessageExt],
+    offset: i64,
+    header: &PullMessageResponseHeader,
+) -> &'static str {
+    if !messages.is_empty() {
         "FOUND"
     } else if offset == header.max_offset {
         "NO_NEW_MSG"
@@ -733,11 +794,12 @@ fn matches_tags(expression: Option<&str>, message: &MessageExt) -> bool {
     expression == "*"
         || expression
             .split("||")
-            .any(|tag| tag.trim() == named(message, property::TAGS))
+            .any(|tag| tag.trim() == property_or_null(message, property::TAGS))
 }
 
-fn line(message: &MessageExt, broker_name: &str, body: bool) -> String {
-    let body = if body {
+/// A message on one line, as `printMsg` and `consumeMessage` print it.
+fn message_line(message: &MessageExt, broker_name: &str, prints_body: bool) -> String {
+    let body = if prints_body {
         shown_body(message, usize::MAX)
     } else {
         "NOT PRINT BODY".to_owned()
@@ -749,187 +811,212 @@ fn line(message: &MessageExt, broker_name: &str, body: bool) -> String {
     )
 }
 
-async fn print(call: MqadminCommandContext) -> Result<()> {
+async fn print_topic(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
-    utf8(call.get("charsetName"))?;
-    let body = call.parse_bool("printBody").unwrap_or(true);
-    let route = call
-        .admin
-        .require_route(call.get("lmqParentTopic").unwrap_or(topic))
-        .await?;
-    let table = call.output == crate::output::OutputFormat::Table;
-    let mut all = Vec::new();
+    require_utf8(call.get("charsetName"))?;
+    let prints_body = call.parse_bool("printBody").unwrap_or(true);
+    let route_topic = call.get("lmqParentTopic").unwrap_or(topic);
+    let route = call.admin.require_route(route_topic).await?;
+
+    // Text is printed batch by batch, whereas JSON and YAML are collected and printed at the end.
+    let prints_text = call.output == crate::output::OutputFormat::Table;
+    let mut values = Vec::new();
     for (queue, address) in read_queues(&route, topic) {
         let mut range = QueueReadRange::new(&call, queue, address).await?;
-        let name = java::queue(&range.queue);
-        if table {
+        if prints_text {
             say!(
-                "minOffset={}, maxOffset={}, {name}",
+                "minOffset={}, maxOffset={}, {}",
                 range.start_offset,
-                range.end_offset
+                range.end_offset,
+                java::queue(&range.queue)
             );
         }
+
         while range.start_offset < range.end_offset {
-            let (mut found, status) = range.pull(&call, BATCH).await?;
-            found.retain(|message| matches_tags(call.get("subExpression"), message));
-            if !table {
-                all.extend(found.iter().map(as_json));
-            } else if found.is_empty() {
-                let status = if status == "FOUND" {
-                    "NO_MATCHED_MSG"
-                } else {
-                    status
-                };
-                let what = if status == "NO_MATCHED_MSG" {
-                    "no matched msg"
-                } else {
-                    "print msg finished"
-                };
-                say!(
-                    "{name} {what}. status={status}, offset={}",
-                    range.start_offset
-                );
-            }
-            if table {
-                found
-                    .iter()
-                    .for_each(|message| say!("{}", line(message, &range.queue.broker_name, body)));
+            let (mut messages, status) = range.pull(&call, BATCH).await?;
+            messages.retain(|message| matches_tags(call.get("subExpression"), message));
+            if prints_text {
+                print_batch(&range, &messages, status, prints_body);
+            } else {
+                values.extend(messages.iter().map(as_json));
             }
             if matches!(status, "NO_NEW_MSG" | "OFFSET_ILLEGAL") {
                 break;
             }
         }
-        if table {
+
+        if prints_text {
             say!("{}", "-".repeat(56));
         }
     }
-    if table {
+
+    if prints_text {
         Ok(())
     } else {
-        call.output.print(&all)
+        call.output.print(&values)
+    }
+}
+
+/// Prints the messages of one pull that passed the tag filter, or the reason why there are none.
+fn print_batch(range: &QueueReadRange, messages: &[MessageExt], status: &str, prints_body: bool) {
+    for message in messages {
+        say!(
+            "{}",
+            message_line(message, &range.queue.broker_name, prints_body)
+        );
+    }
+
+    if messages.is_empty() {
+        let queue = java::queue(&range.queue);
+        let offset = range.start_offset;
+        // With `FOUND`, the broker returned messages, but the tag filter removed all of them.
+        if matches!(status, "FOUND" | "NO_MATCHED_MSG") {
+            say!("{queue} no matched msg. status=NO_MATCHED_MSG, offset={offset}");
+        } else {
+            say!("{queue} print msg finished. status={status}, offset={offset}");
+        }
     }
 }
 
 async fn print_queue(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
-    let name = call.require("brokerName");
-    utf8(call.get("charsetName"))?;
+    let broker_name = call.require("brokerName");
+    require_utf8(call.get("charsetName"))?;
     let route = call.admin.require_route(topic).await?;
-    let address = select_broker_addr(&route, name)
-        .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
-    let queue = MessageQueue::new(topic, name, call.require_number("queueId")?);
+    let address = select_broker_addr(&route, broker_name)
+        .with_context(|| format!("{topic} has no queue on a broker {broker_name}"))?;
+    let queue = MessageQueue::new(topic, broker_name, call.require_number("queueId")?);
+
     let mut range = QueueReadRange::new(&call, queue, address).await?;
-    let mut all = Vec::new();
-    let mut tags: BTreeMap<String, u64> = BTreeMap::new();
+    let mut messages = Vec::new();
     while range.start_offset < range.end_offset {
-        let (mut found, status) = range.pull(&call, BATCH).await?;
+        let (mut batch, status) = range.pull(&call, BATCH).await?;
         if status != "FOUND" {
             break;
         }
-        found.retain(|message| matches_tags(call.get("subExpression"), message));
-        for message in &found {
-            if let Some(tag) = message.properties.get(property::TAGS) {
-                *tags.entry(tag.clone()).or_default() += 1;
-            }
-        }
-        all.extend(found);
+        batch.retain(|message| matches_tags(call.get("subExpression"), message));
+        messages.extend(batch);
     }
-    let body = call.parse_bool("printBody").unwrap_or(false);
-    let mut tags: Vec<(String, u64)> = tags.into_iter().collect();
-    tags.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-    let values: Vec<Value> = all.iter().map(as_json).collect();
+
+    let prints_body = call.parse_bool("printBody").unwrap_or(false);
+    let values: Vec<Value> = messages.iter().map(as_json).collect();
     call.output.show(&values, || {
         if call.parse_bool("print") == Some(true) {
-            all.iter()
-                .for_each(|message| say!("{}", line(message, name, body)));
+            for message in &messages {
+                say!("{}", message_line(message, broker_name, prints_body));
+            }
         }
         if call.parse_bool("calculate") == Some(true) {
-            tags.iter()
-                .for_each(|(tag, count)| say!("Tag: {tag:<30} Count: {count}"));
+            for (tag, count) in count_by_tag(&messages) {
+                say!("Tag: {tag:<30} Count: {count}");
+            }
         }
     })
 }
 
+/// The number of messages with each tag, most frequent tag first.
+fn count_by_tag(messages: &[MessageExt]) -> Vec<(&str, u64)> {
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    for message in messages {
+        if let Some(tag) = message.properties.get(property::TAGS) {
+            *counts.entry(tag.as_str()).or_default() += 1;
+        }
+    }
+
+    let mut ranking: Vec<_> = counts.into_iter().collect();
+    ranking.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    ranking
+}
+
 async fn consume(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
-    let name = call.get("brokerName");
+    let broker_name = call.get("brokerName");
     let queue_id: Option<i32> = call.number("queueId")?;
     let offset: Option<i64> = call.number("offset")?;
-    let mut left: i64 = call.number("MessageNumber")?.unwrap_or(128);
-    if left <= 0 {
-        bail!("--MessageNumber {left}: expected 1 or more");
+    let mut remaining: i64 = call.number("MessageNumber")?.unwrap_or(128);
+
+    if remaining <= 0 {
+        bail!("--MessageNumber {remaining}: expected 1 or more");
     }
-    if queue_id.is_some() && name.is_none() {
+    if queue_id.is_some() && broker_name.is_none() {
         bail!("--queueId names a queue of one broker: give --brokerName, too");
     }
     if offset.is_some() && queue_id.is_none() {
         bail!("--offset is one of a single queue: give --queueId, too");
     }
+
     let route = call.admin.require_route(topic).await?;
-    let chosen: Vec<_> = read_queues(&route, topic)
-        .into_iter()
-        .filter(|(queue, _)| {
-            name.is_none_or(|name| name == queue.broker_name)
-                && queue_id.is_none_or(|id| id == queue.queue_id)
-        })
-        .collect();
-    if chosen.is_empty() {
+    let mut queues = read_queues(&route, topic);
+    queues.retain(|queue, _| {
+        broker_name.is_none_or(|name| name == queue.broker_name)
+            && queue_id.is_none_or(|id| id == queue.queue_id)
+    });
+    if queues.is_empty() {
         bail!("{topic} has no such queue");
     }
-    for (queue, address) in chosen {
-        if left <= 0 {
+
+    for (queue, address) in queues {
+        if remaining <= 0 {
             break;
         }
+
         let mut range = QueueReadRange::new(&call, queue, address).await?;
-        let queue = java::queue(&range.queue);
         if let Some(offset) = offset {
             if offset > range.end_offset {
-                say!("{queue} no matched msg, offset={offset}");
+                say!(
+                    "{} no matched msg, offset={offset}",
+                    java::queue(&range.queue)
+                );
                 return Ok(());
             }
             range.start_offset = range.start_offset.max(offset);
         }
-        if range.end_offset - range.start_offset > left {
+        if range.end_offset - range.start_offset > remaining {
             match queue_id {
-                Some(_) => say!("The oldler {left} message will be provided"),
+                Some(_) => say!("The oldler {remaining} message will be provided"),
                 None => say!(
-                    "The older {left} message of the {} queue will be provided",
+                    "The older {remaining} message of the {} queue will be provided",
                     range.queue.queue_id
                 ),
             }
-            range.end_offset = range.start_offset + left - 1;
+            range.end_offset = range.start_offset + remaining - 1;
         }
-        while range.start_offset <= range.end_offset {
-            let most = i32::try_from(range.end_offset - range.start_offset + 1)
-                .unwrap_or(BATCH)
-                .min(BATCH);
-            let (found, status) = range.pull(&call, most).await?;
-            match status {
-                "FOUND" => {
-                    left -= i64::try_from(found.len())?;
-                    say!("Consume ok");
-                    found.iter().for_each(|message| {
-                        say!("{}", line(message, &range.queue.broker_name, true))
-                    });
-                }
-                "NO_MATCHED_MSG" => say!(
-                    "{queue} no matched msg. status={status}, offset={}",
-                    range.start_offset
-                ),
-                _ => {
-                    say!(
-                        "{queue} print msg finished. status={status}, offset={}",
-                        range.start_offset
-                    );
-                    break;
-                }
-            }
-        }
+
+        remaining -= consume_range(&call, range).await?;
     }
     Ok(())
 }
 
-async fn entries(call: MqadminCommandContext) -> Result<()> {
+/// Prints the messages of a range, up to and including its `end_offset`. Returns their number.
+async fn consume_range(call: &MqadminCommandContext, mut range: QueueReadRange) -> Result<i64> {
+    let queue = java::queue(&range.queue);
+    let mut message_count = 0;
+    while range.start_offset <= range.end_offset {
+        let max_count = i32::try_from(range.end_offset - range.start_offset + 1)
+            .unwrap_or(BATCH)
+            .min(BATCH);
+        let (messages, status) = range.pull(call, max_count).await?;
+
+        let offset = range.start_offset;
+        match status {
+            "FOUND" => {
+                message_count += i64::try_from(messages.len())?;
+                say!("Consume ok");
+                for message in &messages {
+                    say!("{}", message_line(message, &range.queue.broker_name, true));
+                }
+            }
+            "NO_MATCHED_MSG" => say!("{queue} no matched msg. status={status}, offset={offset}"),
+            _ => {
+                say!("{queue} print msg finished. status={status}, offset={offset}");
+                break;
+            }
+        }
+    }
+    Ok(message_count)
+}
+
+async fn query_consume_queue_entries(call: MqadminCommandContext) -> Result<()> {
     const LINE: &str = "======================================";
     let topic = call.require("topic");
     let address = match call.get("broker") {
@@ -939,7 +1026,8 @@ async fn entries(call: MqadminCommandContext) -> Result<()> {
     let index: i64 = call.require_number("index")?;
     let queue_id = call.require_number("queue")?;
     let count = call.number("count")?.unwrap_or(10);
-    let found = call
+
+    let response = call
         .admin
         .query_consume_queue(
             &address,
@@ -950,17 +1038,22 @@ async fn entries(call: MqadminCommandContext) -> Result<()> {
             call.get("consumer"),
         )
         .await?;
-    let subscription = found.subscription_data.as_ref();
-    let subscription = subscription.map(serde_json::to_string_pretty).transpose()?;
-    call.output.show(&found, || {
+    let subscription = response
+        .subscription_data
+        .as_ref()
+        .map(serde_json::to_string_pretty)
+        .transpose()?;
+
+    call.output.show(&response, || {
         if let Some(subscription) = &subscription {
             say!("Subscription data: \n{subscription}\n{LINE}");
         }
-        if let Some(filter) = &found.filter_data {
+        if let Some(filter) = &response.filter_data {
             say!("Filter data: \n{filter}\n{LINE}");
         }
-        say!("Queue data: \nmax: {}, min: {}\n{LINE}", found.max_queue_index, found.min_queue_index);
-        for (index, entry) in (index..).zip(found.queue_data.iter().flatten()) {
+
+        say!("Queue data: \nmax: {}, min: {}\n{LINE}", response.max_queue_index, response.min_queue_index);
+        for (index, entry) in (index..).zip(response.queue_data.iter().flatten()) {
             let text = |value: &Option<String>| value.clone().unwrap_or("null".to_owned());
             say!("idx: {index}");
             say!(

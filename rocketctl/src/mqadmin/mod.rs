@@ -37,11 +37,12 @@ use crate::output::OutputFormat;
 
 type MqadminCommandFuture = Pin<Box<dyn Future<Output = Result<()>>>>;
 
-/// A command.
+/// The definition of one `mqadmin` command: its name, help, options and implementation.
 struct MqadminCommand {
     name: &'static str,
     about: &'static str,
     options: &'static [MqadminOptionSpec],
+    /// Long names of options of which at least one must be given.
     requires_one_of: &'static [&'static str],
     /// The command has a result that `--output json` can show.
     has_json_output: bool,
@@ -79,6 +80,7 @@ impl MqadminCommand {
         }
     }
 
+    /// Requires at least one of the options with these long names.
     const fn one_of(mut self, names: &'static [&'static str]) -> Self {
         self.requires_one_of = names;
         self
@@ -95,14 +97,16 @@ struct MqadminOptionSpec {
 
 #[derive(Clone, Copy, PartialEq)]
 enum MqadminOptionKind {
-    Nothing,
+    /// The option has no value.
+    Flag,
+    /// The option is optional and has a value.
     Value,
     /// The option is required and has a value.
-    Needed,
+    Required,
 }
 
 const fn flag(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
-    opt(Some(short), long, MqadminOptionKind::Nothing, help)
+    opt(Some(short), long, MqadminOptionKind::Flag, help)
 }
 
 const fn value(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
@@ -110,7 +114,7 @@ const fn value(short: char, long: &'static str, help: &'static str) -> MqadminOp
 }
 
 const fn required(short: char, long: &'static str, help: &'static str) -> MqadminOptionSpec {
-    opt(Some(short), long, MqadminOptionKind::Needed, help)
+    opt(Some(short), long, MqadminOptionKind::Required, help)
 }
 
 const fn opt(
@@ -130,7 +134,8 @@ const fn opt(
 const BROKER: MqadminOptionSpec = value('b', "brokerAddr", "Broker address, host:port");
 const CLUSTER: MqadminOptionSpec = value('c', "clusterName", "Every master of this cluster");
 const TOPIC: MqadminOptionSpec = required('t', "topic", "Topic name");
-/// Light queues (of rocketmq-mqtt) have no route; commands use the route of another topic.
+/// The `-c` option that names another topic whose route is used. Light queues (of rocketmq-mqtt)
+/// need it, because they have no route of their own.
 const ROUTE_OF: MqadminOptionSpec = value(
     'c',
     "cluster",
@@ -190,7 +195,7 @@ fn commands() -> impl Iterator<Item = &'static MqadminCommand> {
     .flatten()
 }
 
-/// The options of a call, and the client that sends its requests.
+/// The options with which a command was called, and the client that sends its requests.
 struct MqadminCommandContext {
     matches: ArgMatches,
     admin: AdminClient,
@@ -208,6 +213,7 @@ impl MqadminCommandContext {
         self.get(long).unwrap_or_default()
     }
 
+    /// Whether a flag is set.
     fn has(&self, long: &str) -> bool {
         self.matches.get_flag(long)
     }
@@ -231,18 +237,21 @@ impl MqadminCommandContext {
         self.get(long).map(|text| text.eq_ignore_ascii_case("true"))
     }
 
-    /// `now`, milliseconds, or `yyyy-MM-dd#HH:mm:ss:SSS` in local time.
+    /// The value of a time option in milliseconds since 1970. See [`java::parse_time`] for the
+    /// forms.
     fn time(&self, long: &str) -> Result<Option<i64>> {
         self.get(long).map(java::parse_time).transpose()
     }
 
-    /// The address in the option `broker`, or the masters of the cluster in the option `cluster`.
-    async fn masters(&self, broker: &str, cluster: &str) -> Result<Vec<String>> {
-        if let Some(address) = self.get(broker) {
+    /// The address given in `broker_option`, or else the addresses of the masters of the cluster
+    /// given in `cluster_option`. Both are long option names.
+    async fn masters(&self, broker_option: &str, cluster_option: &str) -> Result<Vec<String>> {
+        if let Some(address) = self.get(broker_option) {
             return Ok(vec![address.to_owned()]);
         }
-        let Some(cluster) = self.get(cluster) else {
-            bail!("expected --{broker} or --{cluster}")
+
+        let Some(cluster) = self.get(cluster_option) else {
+            bail!("expected --{broker_option} or --{cluster_option}")
         };
         let masters = self.admin.masters(Some(cluster)).await?;
         if masters.is_empty() {
@@ -258,9 +267,9 @@ impl MqadminCommandContext {
 }
 
 /// Runs a command once, or repeatedly with a pause of some seconds.
-async fn repeat(seconds: Option<u64>, mut once: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+async fn repeat(seconds: Option<u64>, mut run_once: impl AsyncFnMut() -> Result<()>) -> Result<()> {
     loop {
-        once().await?;
+        run_once().await?;
         let Some(seconds) = seconds else {
             return Ok(());
         };
@@ -282,56 +291,67 @@ pub(crate) fn parser() -> clap::Command {
     parser
 }
 
-/// With short options, because the long ones do not fit into a line.
+/// The usage line of a command. It uses short options, because the long ones do not fit into a
+/// line.
 fn usage(command: &MqadminCommand) -> String {
     let shortest = |option: &MqadminOptionSpec| match option.short {
         Some(letter) => format!("-{letter}"),
         None => format!("--{}", option.long),
     };
+
     let mut usage = format!("mqadmin {} [OPTIONS]", command.name);
     let options = || command.options.iter();
-    for option in options().filter(|option| option.kind == MqadminOptionKind::Needed) {
+    for option in options().filter(|option| option.kind == MqadminOptionKind::Required) {
         usage += &format!(" {} <VALUE>", shortest(option));
     }
-    let choices = options().filter(|option| command.requires_one_of.contains(&option.long));
-    let choices = Vec::from_iter(choices.map(shortest));
+
+    let choices: Vec<String> = options()
+        .filter(|option| command.requires_one_of.contains(&option.long))
+        .map(shortest)
+        .collect();
     if !choices.is_empty() {
         usage += &format!(" <{}>", choices.join("|"));
     }
     usage
 }
 
+/// Builds the clap parser of a command.
 fn subcommand(command: &MqadminCommand) -> clap::Command {
-    let arg = |name: &'static str, long: &'static str| Arg::new(name).long(long);
-    let taken = |letter| command.options.iter().any(|o| o.short == Some(letter));
     let mut parser = clap::Command::new(command.name)
         .about(command.about)
         .override_usage(usage(command));
+
     if command.has_json_output {
-        let output = arg("output", "output")
+        let mut output = Arg::new("output")
+            .long("output")
             .value_parser(clap::builder::EnumValueParser::<OutputFormat>::new())
             .default_value("table")
             .help("How the result is shown");
-        // Some commands of Apache's tool have another option `-o`.
-        parser = parser.arg(if taken('o') {
-            output
-        } else {
-            output.short('o')
-        });
+        // Some commands of Apache's tool use `-o` for another option.
+        let is_short_taken = command
+            .options
+            .iter()
+            .any(|option| option.short == Some('o'));
+        if !is_short_taken {
+            output = output.short('o');
+        }
+        parser = parser.arg(output);
     }
+
     for option in command.options {
-        let mut arg = arg(option.long, option.long).help(option.help);
+        let mut arg = Arg::new(option.long).long(option.long).help(option.help);
         if let Some(short) = option.short {
             arg = arg.short(short);
         }
         parser = parser.arg(match option.kind {
-            MqadminOptionKind::Nothing => arg.action(ArgAction::SetTrue),
-            takes => arg
-                .required(takes == MqadminOptionKind::Needed)
+            MqadminOptionKind::Flag => arg.action(ArgAction::SetTrue),
+            kind => arg
+                .required(kind == MqadminOptionKind::Required)
                 .value_name("VALUE")
                 .allow_hyphen_values(true),
         });
     }
+
     if !command.requires_one_of.is_empty() {
         let group = ArgGroup::new("one of")
             .args(command.requires_one_of)
@@ -342,7 +362,8 @@ fn subcommand(command: &MqadminCommand) -> clap::Command {
     parser
 }
 
-/// Apache's tool ignores the case of a command's name, and accepts long options with one dash.
+/// Rewrites a command line for clap. Apache's tool ignores the case of a command's name, and
+/// accepts long options with one dash.
 fn normalize_args(args: &[OsString]) -> Vec<OsString> {
     let mut args = args.to_vec();
     let Some(command) = args
@@ -353,19 +374,22 @@ fn normalize_args(args: &[OsString]) -> Vec<OsString> {
         return args;
     };
     args[1] = command.name.into();
-    let has_bn = command
+
+    let accepts_bn = command
         .options
         .iter()
         .any(|o| o.long == "brokerName" && o.short.is_none());
     for arg in &mut args[2..] {
-        // The one short option with two letters.
-        if has_bn && arg == "-bn" {
+        // `-bn` is the only short option with two letters, which clap does not support.
+        if accepts_bn && arg == "-bn" {
             *arg = "--brokerName".into();
         }
+
         let long = arg.to_str().and_then(|text| {
             let name = text.strip_prefix('-')?.split('=').next()?;
-            let known = name == "namesrvAddr" || command.options.iter().any(|o| o.long == name);
-            (name.len() > 1 && known).then(|| format!("-{text}"))
+            let is_long_option =
+                name == "namesrvAddr" || command.options.iter().any(|o| o.long == name);
+            (name.len() > 1 && is_long_option).then(|| format!("-{text}"))
         });
         if let Some(long) = long {
             *arg = long.into();
@@ -383,17 +407,17 @@ pub(crate) struct ParsedMqadminCommand {
 /// Parses `args`, which begin with the program's name.
 pub(crate) fn parse(args: &[OsString]) -> Result<ParsedMqadminCommand, clap::Error> {
     let args = normalize_args(args);
-    let left_out = args.get(1).and_then(|name| name.to_str()).and_then(|name| {
-        let (why, _) = UNSUPPORTED_COMMANDS
-            .iter()
-            .find(|(_, names)| names.iter().any(|left| left.eq_ignore_ascii_case(name)))?;
-        Some(format!("{name} is not among these commands: {why}\n"))
-    });
-    if let Some(text) = left_out {
+    let command_name = args.get(1).and_then(|name| name.to_str());
+    if let Some(name) = command_name
+        && let Some(reason) = unsupported_reason(name)
+    {
+        let text = format!("{name} is not among these commands: {reason}\n");
         return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, text));
     }
-    let found = parser().try_get_matches_from(args)?.remove_subcommand();
-    found
+
+    parser()
+        .try_get_matches_from(args)?
+        .remove_subcommand()
         .and_then(|(name, matches)| {
             let command = commands().find(|command| command.name == name)?;
             Some(ParsedMqadminCommand { command, matches })
@@ -401,17 +425,32 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ParsedMqadminCommand, clap::Err
         .ok_or_else(|| clap::Error::new(ErrorKind::MissingSubcommand))
 }
 
+/// Why a command of Apache's tool is not included, if it is in [`UNSUPPORTED_COMMANDS`].
+fn unsupported_reason(command_name: &str) -> Option<&'static str> {
+    UNSUPPORTED_COMMANDS
+        .iter()
+        .find(|(_, names)| {
+            names
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(command_name))
+        })
+        .map(|(reason, _)| *reason)
+}
+
 pub(crate) fn run(line: ParsedMqadminCommand) -> Result<()> {
     let ParsedMqadminCommand { command, matches } = line;
     let global = GlobalArgs::from_arg_matches(&matches)?;
     crate::client::connect_as(global.identity()?);
-    // Commands for a single broker do not need a name server.
+
+    // Commands for a single broker need no name server, so an error here is not returned yet.
     let name_servers = global.name_servers();
+
     let output = if command.has_json_output {
         matches.get_one("output").copied().unwrap_or_default()
     } else {
         OutputFormat::Table
     };
+
     let result = crate::client::block_on(async {
         let server = [BROKER.long, controller::CONTROLLER.long]
             .into_iter()
@@ -426,16 +465,18 @@ pub(crate) fn run(line: ParsedMqadminCommand) -> Result<()> {
         })
         .await
     });
-    match (result, name_servers) {
-        (Err(error), Err(missing))
-            if error
-                .downcast_ref()
-                .is_some_and(|e| matches!(e, AdminError::NoNameServer)) =>
-        {
-            Err(missing)
-        }
-        (result, _) => result,
+
+    // If the command did need a name server, return the error that says how to specify one.
+    let lacked_name_server = result.as_ref().is_err_and(|error| {
+        matches!(
+            error.downcast_ref::<AdminError>(),
+            Some(AdminError::NoNameServer)
+        )
+    });
+    if lacked_name_server {
+        name_servers?;
     }
+    result
 }
 
 #[cfg(test)]

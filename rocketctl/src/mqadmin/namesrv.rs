@@ -29,19 +29,19 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         "wipeWritePerm",
         "Sends producers away from a broker, on every name server",
         &[BROKER_NAME],
-        |call| Box::pin(write_perm(call, false)),
+        |call| Box::pin(set_write_perm(call, false)),
     ),
     MqadminCommand::action(
         "addWritePerm",
         "Lets producers come back to a broker, on every name server",
         &[BROKER_NAME],
-        |call| Box::pin(write_perm(call, true)),
+        |call| Box::pin(set_write_perm(call, true)),
     ),
     MqadminCommand::query(
         "getNamesrvConfig",
         "The configuration of every name server",
         &[],
-        |call| Box::pin(config(call)),
+        |call| Box::pin(show_config(call)),
     ),
     MqadminCommand::action(
         "updateNamesrvConfig",
@@ -73,44 +73,48 @@ async fn delete(call: MqadminCommandContext) -> Result<()> {
 
 /// The addresses of all name servers.
 async fn name_servers(call: &MqadminCommandContext) -> Result<Vec<String>> {
-    let all = call.admin.name_server_addresses().await?;
-    Ok(all.iter().map(ToString::to_string).collect())
+    let addresses = call.admin.name_server_addresses().await?;
+    Ok(addresses.iter().map(ToString::to_string).collect())
 }
 
-async fn write_perm(call: MqadminCommandContext, writable: bool) -> Result<()> {
+async fn set_write_perm(call: MqadminCommandContext, is_writable: bool) -> Result<()> {
     let broker = call.require("brokerName");
-    let verb = if writable { "add" } else { "wipe" };
-    let mut failed = 0;
+    let verb = if is_writable { "add" } else { "wipe" };
+    let mut failure_count = 0;
+
     for address in name_servers(&call).await? {
-        let changed = if writable {
+        let result = if is_writable {
             call.admin.add_write_perm_on(&address, broker).await
         } else {
             call.admin.wipe_write_perm_on(&address, broker).await
         };
-        let place = format!("{verb} write perm of broker[{broker}] in name server[{address}]");
-        match changed {
-            Ok(topics) => say!("{place} OK, {topics}"),
+
+        let action = format!("{verb} write perm of broker[{broker}] in name server[{address}]");
+        match result {
+            Ok(topic_count) => say!("{action} OK, {topic_count}"),
             Err(error) => {
-                say!("{place} Failed");
+                say!("{action} Failed");
                 eprintln!("mqadmin: {error}");
-                failed += 1;
+                failure_count += 1;
             }
         }
     }
-    if failed > 0 {
-        bail!("{failed} name servers did not do it");
+
+    if failure_count > 0 {
+        bail!("{failure_count} name servers did not do it");
     }
     Ok(())
 }
 
-async fn config(call: MqadminCommandContext) -> Result<()> {
-    let mut all = BTreeMap::new();
+async fn show_config(call: MqadminCommandContext) -> Result<()> {
+    let mut configs = BTreeMap::new();
     for address in name_servers(&call).await? {
         let values = call.admin.name_server_config(&address).await?;
-        all.insert(address, values);
+        configs.insert(address, values);
     }
-    call.output.show(&all, || {
-        for (address, values) in &all {
+
+    call.output.show(&configs, || {
+        for (address, values) in &configs {
             say!("============{address}============");
             for (key, value) in values {
                 say!(
@@ -126,15 +130,15 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
     let key = call.require("key");
     let value = call.require("value");
     let changes = BTreeMap::from([(key.to_owned(), value.to_owned())]);
-    let all = name_servers(&call).await?;
-    for address in &all {
+    let addresses = name_servers(&call).await?;
+    for address in &addresses {
         call.admin
             .update_name_server_config(address, &changes)
             .await?;
     }
     say!(
         "update name server config success![{}]\n{key} : {value}",
-        all.join(", ")
+        addresses.join(", ")
     );
     Ok(())
 }

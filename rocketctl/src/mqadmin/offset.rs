@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
                 "From this offset of that queue, whatever its time",
             ),
         ],
-        |call| Box::pin(by_time(call)),
+        |call| Box::pin(reset_by_time(call)),
     ),
     MqadminCommand::query(
         "skipAccumulatedMessage",
@@ -62,7 +62,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-/// The offsets that the broker has set.
+/// The table of a reset that the brokers performed.
 const BROKER_RESET: MqadminTableLayout = MqadminTableLayout {
     heading_format: "%-40s  %-40s  %-40s",
     row_format: "%-40.32s  %-40d  %-40d",
@@ -73,7 +73,11 @@ const BROKER_RESET: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-macro_rules! written {
+/// The table of a reset that this tool performed, with `$last` as the title of the last column.
+///
+/// Older brokers reset only groups that are online. For other groups the tool calculates and
+/// commits the offsets.
+macro_rules! offline_layout {
     ($last:literal) => {
         MqadminTableLayout {
             heading_format: "%-20s  %-20s  %-20s  %-20s  %-20s  %-20s",
@@ -90,32 +94,34 @@ macro_rules! written {
     };
 }
 
-/// Older brokers reset only groups that are online. For other groups the tool calculates and
-/// commits the offsets.
-const RESET: MqadminTableLayout = written!("#resetOffset");
-const SKIPPED: MqadminTableLayout = written!("#rollbackOffset");
+/// The table of `resetOffsetByTime` for an offline group.
+const RESET: MqadminTableLayout = offline_layout!("#resetOffset");
+/// The table of `skipAccumulatedMessage` for an offline group.
+const SKIPPED: MqadminTableLayout = offline_layout!("#rollbackOffset");
 
-/// Resets the offsets of a group. The flag is true if the broker did it, and false if this tool had
-/// to.
+/// Resets the offsets of a group. Returns the table of new offsets, and whether the brokers
+/// performed the reset. If this tool had to commit the offsets, the table has `offline_layout`.
 async fn reset(
     call: &MqadminCommandContext,
     target: OffsetResetTarget,
-    written: &'static MqadminTableLayout,
+    offline_layout: &'static MqadminTableLayout,
 ) -> Result<(MqadminTable, bool)> {
     let group = call.require("group");
     let topic = call.require("topic");
     let force = call.parse_bool("force").unwrap_or(true);
-    let routed = call.get("cluster").unwrap_or(topic);
-    let mut route = call.admin.require_route(routed).await?;
-    if let Ok(Some(only)) = call.matches.try_get_one::<String>("broker") {
+
+    let route_topic = call.get("cluster").unwrap_or(topic);
+    let mut route = call.admin.require_route(route_topic).await?;
+    if let Ok(Some(selected_address)) = call.matches.try_get_one::<String>("broker") {
         let addresses = route_brokers(&route);
         route
             .broker_datas
-            .retain(|broker| addresses.get(&broker.broker_name) == Some(only));
+            .retain(|broker| addresses.get(&broker.broker_name) == Some(selected_address));
     }
     if route.broker_datas.is_empty() {
         bail!("no broker with the topic {topic} can be asked");
     }
+
     let mut queues = Vec::new();
     for (_, outcome) in call
         .admin
@@ -124,69 +130,90 @@ async fn reset(
     {
         queues.extend(outcome?);
     }
-    let by_broker = queues.is_empty()
+
+    let is_reset_by_broker = queues.is_empty()
         || queues
             .iter()
             .any(|reset| reset.offline_old_and_target_offsets.is_none());
-    let mut listing = MqadminTable::new(if by_broker { &BROKER_RESET } else { written });
+    let mut listing = MqadminTable::new(if is_reset_by_broker {
+        &BROKER_RESET
+    } else {
+        offline_layout
+    });
     for reset in queues {
         let name = json!(reset.queue.broker_name);
         let id = json!(reset.queue.queue_id);
-        match reset.offline_old_and_target_offsets.filter(|_| !by_broker) {
-            Some((before, wanted)) => listing.row([
+        match reset.offline_old_and_target_offsets {
+            Some((old, target_offset)) if !is_reset_by_broker => listing.row([
                 name,
                 id,
-                json!(before.broker_offset),
-                json!(before.consumer_offset),
-                json!(wanted),
+                json!(old.broker_offset),
+                json!(old.consumer_offset),
+                json!(target_offset),
                 json!(reset.new_consumer_offset),
             ]),
-            None => listing.row([name, id, json!(reset.new_consumer_offset)]),
+            _ => listing.row([name, id, json!(reset.new_consumer_offset)]),
         }
     }
-    Ok((listing, by_broker))
+    Ok((listing, is_reset_by_broker))
 }
 
-async fn by_time(call: MqadminCommandContext) -> Result<()> {
+async fn reset_by_time(call: MqadminCommandContext) -> Result<()> {
     let group = call.require("group");
     let topic = call.require("topic");
-    let text = call.require("timestamp");
-    let time = java::parse_time(text)?;
+    let time_text = call.require("timestamp");
+    let time_ms = java::parse_time(time_text)?;
     let force = call.parse_bool("force").unwrap_or(true);
+
     if let Some(queue_id) = call.number::<i32>("queue")? {
-        let broker = call
-            .get("broker")
-            .context("--queue names a queue of one broker: give --broker, too")?;
-        let offset = match call.number("offset")? {
-            Some(offset) => offset,
-            None => {
-                call.admin
-                    .search_offset(broker, topic, queue_id, time)
-                    .await?
-            }
-        };
-        call.admin
-            .reset_queue_offset(broker, group, topic, queue_id, offset)
-            .await?;
-        let json = json!({"broker": broker, "queueId": queue_id, "offset": offset});
-        return call.output.show(&json, || {
-            say!("start reset consumer offset by specified, group[{group}], topic[{topic}], queueId[{queue_id}], broker[{broker}], timestamp(string)[{text}], timestamp(long)[{time}]");
-            say!("reset consumer offset to {offset}");
-        });
+        return reset_one_queue(&call, queue_id, time_ms).await;
     }
     if call.get("offset").is_some() {
         bail!("--offset is one of a single queue: give --broker and --queue, too");
     }
-    let target = match time {
+
+    let target = match time_ms {
         -1 => OffsetResetTarget::End,
         ms => OffsetResetTarget::Time(ms),
     };
     let (listing, is_reset_by_broker) = reset(&call, target, &RESET).await?;
+
+    let (prefix, group_label) = if is_reset_by_broker {
+        ("start reset consumer offset by specified,", "group")
+    } else {
+        ("reset consumer offset by specified", "consumerGroup")
+    };
     call.output.show(&listing.json(), || {
-        let (begin, name) = if is_reset_by_broker { ("start reset", "group") } else { ("reset", "consumerGroup") };
-        let comma = if is_reset_by_broker { "," } else { "" };
-        say!("{begin} consumer offset by specified{comma} {name}[{group}], topic[{topic}], force[{force}], timestamp(string)[{text}], timestamp(long)[{time}]");
+        say!("{prefix} {group_label}[{group}], topic[{topic}], force[{force}], timestamp(string)[{time_text}], timestamp(long)[{time_ms}]");
         crate::output::print(&listing.text());
+    })
+}
+
+/// `resetOffsetByTime --queue`: resets one queue to `--offset`, or else to its offset at `time_ms`.
+async fn reset_one_queue(call: &MqadminCommandContext, queue_id: i32, time_ms: i64) -> Result<()> {
+    let group = call.require("group");
+    let topic = call.require("topic");
+    let time_text = call.require("timestamp");
+    let broker = call
+        .get("broker")
+        .context("--queue names a queue of one broker: give --broker, too")?;
+
+    let offset = match call.number("offset")? {
+        Some(offset) => offset,
+        None => {
+            call.admin
+                .search_offset(broker, topic, queue_id, time_ms)
+                .await?
+        }
+    };
+    call.admin
+        .reset_queue_offset(broker, group, topic, queue_id, offset)
+        .await?;
+
+    let json = json!({"broker": broker, "queueId": queue_id, "offset": offset});
+    call.output.show(&json, || {
+        say!("start reset consumer offset by specified, group[{group}], topic[{topic}], queueId[{queue_id}], broker[{broker}], timestamp(string)[{time_text}], timestamp(long)[{time_ms}]");
+        say!("reset consumer offset to {offset}");
     })
 }
 
@@ -196,28 +223,42 @@ async fn skip(call: MqadminCommandContext) -> Result<()> {
 }
 
 async fn copy(call: MqadminCommandContext) -> Result<()> {
-    let from = call.require("srcGroup");
-    let to = call.require("destGroup");
+    let source_group = call.require("srcGroup");
+    let target_group = call.require("destGroup");
     let topic = call.require("topic");
-    let has_consumed = call.admin.require_route(&format!("%RETRY%{from}")).await;
-    has_consumed.with_context(|| format!("no consumer has ever been in the group {from}"))?;
+
+    // A group gets its retry topic when its first consumer connects.
+    call.admin
+        .require_route(&format!("%RETRY%{source_group}"))
+        .await
+        .with_context(|| format!("no consumer has ever been in the group {source_group}"))?;
+
     let route = call.admin.require_route(topic).await?;
-    let stats = consume_stats(&call, from, Some(topic)).await?;
-    let known: Vec<_> = stats
+    let stats = consume_stats(&call, source_group, Some(topic)).await?;
+    let committed_offsets: Vec<_> = stats
         .offset_table
         .iter()
         .filter(|(_, o)| o.consumer_offset >= 0)
         .collect();
-    if known.is_empty() {
-        anyhow::bail!("the consumer group {from} has no offsets for the topic {topic}");
+    if committed_offsets.is_empty() {
+        anyhow::bail!("the consumer group {source_group} has no offsets for the topic {topic}");
     }
-    for (queue, offsets) in known {
+
+    for (queue, offsets) in committed_offsets {
         let address = select_broker_addr(&route, &queue.broker_name)
             .context("the route has changed: try again")?;
         call.admin
-            .update_consumer_offset(&address, to, topic, queue.queue_id, offsets.consumer_offset)
+            .update_consumer_offset(
+                &address,
+                target_group,
+                topic,
+                queue.queue_id,
+                offsets.consumer_offset,
+            )
             .await?;
     }
-    say!("clone group offset success. srcGroup[{from}], destGroup=[{to}], topic[{topic}]");
+    say!(
+        "clone group offset success. srcGroup[{source_group}], destGroup=[{target_group}], topic[{topic}]"
+    );
     Ok(())
 }

@@ -40,7 +40,7 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             value('s', "messageSize", "Bytes of each (default: 128)"),
             value('c', "count", "Messages (default: 50)"),
         ],
-        |call| Box::pin(to_broker(call)),
+        |call| Box::pin(measure_broker(call)),
     ),
     MqadminCommand::action(
         "checkMsgSendRT",
@@ -50,11 +50,11 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             value('a', "amount", "Messages (default: 100)"),
             value('s', "size", "Bytes of each (default: 128)"),
         ],
-        |call| Box::pin(round_trips(call)),
+        |call| Box::pin(measure_round_trips(call)),
     ),
 ];
 
-/// A body of this size.
+/// A dummy message body of `size` bytes.
 pub(super) fn filled(size: usize) -> Vec<u8> {
     vec![b'a'; size]
 }
@@ -77,6 +77,8 @@ impl MqadminProducer {
         }
     }
 
+    /// Sends a message to the topic's next queue. Returns that queue, the message's unique id and the
+    /// broker's response.
     pub(super) async fn send(
         &mut self,
         topic: &str,
@@ -86,11 +88,12 @@ impl MqadminProducer {
             let queues = writable_queues(&self.admin, topic).await?;
             self.queues_by_topic.insert(topic.to_owned(), queues);
         }
+
         let queues = &self.queues_by_topic[topic];
-        let turn = usize::try_from(self.sent_count).unwrap_or(0) % queues.len();
-        let (queue, address) = queues[turn].clone();
-        let (id, sent) = self.send_to(&queue, &address, &[], body).await?;
-        Ok((queue, id, sent))
+        let queue_index = usize::try_from(self.sent_count).unwrap_or(0) % queues.len();
+        let (queue, address) = queues[queue_index].clone();
+        let (id, result) = self.send_to(&queue, &address, &[], body).await?;
+        Ok((queue, id, result))
     }
 
     /// Sends a stored message again, with the same properties.
@@ -99,13 +102,14 @@ impl MqadminProducer {
         message: &MessageExt,
     ) -> Result<(MessageQueue, String, SendResult)> {
         let queues = writable_queues(&self.admin, &message.topic).await?;
-        let turn = usize::try_from(self.sent_count).unwrap_or(0) % queues.len();
-        let (queue, address) = &queues[turn];
+        let queue_index = usize::try_from(self.sent_count).unwrap_or(0) % queues.len();
+        let (queue, address) = &queues[queue_index];
+
         let mut properties = Vec::new();
         for (name, value) in &message.properties {
             push_property(&mut properties, name, value.as_bytes());
         }
-        let sent = send_to(
+        let result = send_to(
             &self.admin,
             self.producer_group,
             queue,
@@ -115,30 +119,36 @@ impl MqadminProducer {
         )
         .await?;
         self.sent_count += 1;
+
         let id = message
             .properties
             .get("UNIQ_KEY")
             .unwrap_or(&message.msg_id);
-        Ok((queue.clone(), id.clone(), sent))
+        Ok((queue.clone(), id.clone(), result))
     }
 
+    /// Sends a message to the given queue, with those `optional_properties` that have a value.
     /// Returns the unique id of the new message and the broker's response.
     async fn send_to(
         &mut self,
         queue: &MessageQueue,
         address: &str,
-        named: &[(&str, Option<&str>)],
+        optional_properties: &[(&str, Option<&str>)],
         body: &[u8],
     ) -> Result<(String, SendResult)> {
         let id = unique_id(self.sent_count);
         self.sent_count += 1;
+
         let mut properties = Vec::new();
-        for (name, value) in named.iter().filter_map(|(n, v)| Some((n, (*v)?))) {
-            push_property(&mut properties, name, value.as_bytes());
+        for (name, value) in optional_properties {
+            if let Some(value) = value {
+                push_property(&mut properties, name, value.as_bytes());
+            }
         }
         push_property(&mut properties, "UNIQ_KEY", id.as_bytes());
         push_property(&mut properties, property::WAIT, b"true");
-        let sent = send_to(
+
+        let result = send_to(
             &self.admin,
             self.producer_group,
             queue,
@@ -147,7 +157,7 @@ impl MqadminProducer {
             body,
         )
         .await?;
-        Ok((id, sent))
+        Ok((id, result))
     }
 }
 
@@ -172,57 +182,70 @@ async fn send(call: MqadminCommandContext) -> Result<()> {
     if call.parse_bool("msgTraceEnable") == Some(true) {
         bail!("this tool does not write message traces: omit --msgTraceEnable");
     }
-    let (queue, address) = match (broker, queue_id) {
-        // A producer does not choose read-only queues, but a named queue is used anyway.
-        (Some(name), Some(id)) => {
-            let route = call.admin.require_route(topic).await?;
-            let address = select_broker_addr(&route, name)
-                .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
-            (MessageQueue::new(topic, name, id), address)
-        }
-        _ => {
-            let mut queues = writable_queues(&call.admin, topic).await?;
-            queues.retain(|(queue, _)| broker.is_none_or(|name| name == queue.broker_name));
-            // Consecutive calls should use different queues.
-            let turn = usize::try_from(java::parse_time("now")?).unwrap_or(0);
-            let turn = turn % queues.len().max(1);
-            queues.into_iter().nth(turn).with_context(|| {
-                format!(
-                    "{topic} has no writable queue on {}",
-                    broker.unwrap_or_default()
-                )
-            })?
-        }
-    };
-    let named = [
+
+    let (queue, address) = choose_queue(&call, topic, broker, queue_id).await?;
+    let properties = [
         (property::KEYS, call.get("key")),
         (property::TAGS, call.get("tags")),
     ];
     let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_producer");
     let body = call.require("body").as_bytes();
-    let (id, sent) = producer.send_to(&queue, &address, &named, body).await?;
+    let (id, result) = producer
+        .send_to(&queue, &address, &properties, body)
+        .await?;
+
     let mut listing = MqadminTable::new(&SENT);
     listing.row([
         json!(queue.broker_name),
-        json!(sent.header.queue_id),
-        json!(sent.status),
+        json!(result.header.queue_id),
+        json!(result.status),
         json!(id),
     ]);
     call.show(&listing)
 }
 
-async fn to_broker(call: MqadminCommandContext) -> Result<()> {
+/// The queue to which `sendMessage` sends, and the address of its broker.
+async fn choose_queue(
+    call: &MqadminCommandContext,
+    topic: &str,
+    broker: Option<&str>,
+    queue_id: Option<i32>,
+) -> Result<(MessageQueue, String)> {
+    // A queue that the user names is used even if it is read-only.
+    if let (Some(name), Some(id)) = (broker, queue_id) {
+        let route = call.admin.require_route(topic).await?;
+        let address = select_broker_addr(&route, name)
+            .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
+        return Ok((MessageQueue::new(topic, name, id), address));
+    }
+
+    let mut queues = writable_queues(&call.admin, topic).await?;
+    queues.retain(|(queue, _)| broker.is_none_or(|name| name == queue.broker_name));
+
+    // Choose by the clock, so that consecutive calls use different queues.
+    let now_ms = usize::try_from(java::parse_time("now")?).unwrap_or(0);
+    let queue_index = now_ms % queues.len().max(1);
+    queues.into_iter().nth(queue_index).with_context(|| {
+        format!(
+            "{topic} has no writable queue on {}",
+            broker.unwrap_or_default()
+        )
+    })
+}
+
+async fn measure_broker(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("brokerName");
     let body = filled(call.number("messageSize")?.unwrap_or(128));
     let mut producer = MqadminProducer::new(call.admin.clone(), "PID_SMSC");
+
     // The first message opens the connection, so its time is not shown.
     producer.send(topic, &filled(16)).await?;
     for _ in 0..call.number("count")?.unwrap_or(50_u32) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (queue, id, SendResult { status, header }) = producer.send(topic, &body).await?;
         say!(
             "rt={}ms, SendResult=SendResult [sendStatus={status}, msgId={id}, offsetMsgId={}, messageQueue={}, queueOffset={}, recallHandle=null]",
-            began.elapsed().as_millis(),
+            started_at.elapsed().as_millis(),
             header.msg_id,
             java::queue(&queue),
             header.queue_offset,
@@ -231,40 +254,42 @@ async fn to_broker(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn round_trips(call: MqadminCommandContext) -> Result<()> {
+async fn measure_round_trips(call: MqadminCommandContext) -> Result<()> {
     const COLUMNS: &str = "%-32s  %-4s  %-20s    %s";
     let topic = call.require("topic");
     let amount = call.number("amount")?.unwrap_or(100_u32);
     let body = filled(call.number("size")?.unwrap_or(128));
     let queues = writable_queues(&call.admin, topic).await?;
     let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_checkMsgSendRT");
+
     let titles = ["#Broker Name", "#QID", "#Send Result", "#RT"].map(|title| json!(title));
     say!("{}", java::format(COLUMNS, &titles));
-    let mut spent = 0.0;
-    for (number, (queue, address)) in (0..amount).zip(queues.iter().cycle()) {
-        let began = Instant::now();
+
+    let mut total_ms = 0.0;
+    for (index, (queue, address)) in (0..amount).zip(queues.iter().cycle()) {
+        let started_at = Instant::now();
         let result = producer.send_to(queue, address, &[], &body).await;
-        let took = began.elapsed();
-        // The first message opens the connection, so its time is not shown.
-        spent += if number == 0 {
-            0.0
-        } else {
-            took.as_secs_f64() * 1000.0
-        };
+        let elapsed = started_at.elapsed();
+        // The first message is left out of the average, because it also opens the connection.
+        if index > 0 {
+            total_ms += elapsed.as_secs_f64() * 1000.0;
+        }
+
         let cells = [
             json!(queue.broker_name),
             json!(queue.queue_id),
             json!(result.is_ok()),
-            json!(u64::try_from(took.as_millis())?),
+            json!(u64::try_from(elapsed.as_millis())?),
         ];
         say!("{}", java::format(COLUMNS, &cells));
         if let Err(error) = result {
             eprintln!("mqadmin: {error:#}");
         }
     }
+
     say!(
         "Avg RT: {:.2}",
-        spent / f64::from(amount.saturating_sub(1).max(1))
+        total_ms / f64::from(amount.saturating_sub(1).max(1))
     );
     Ok(())
 }

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use admin::{OrderConfUpdateMode, read_queues, select_broker_addr};
 use anyhow::{Context, Result, bail};
 use protocol::body::{
-    CreateTopicListRequestBody, MessageQueue, PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData,
+    CreateTopicListRequestBody, MessageQueue, PERM_READ, PERM_WRITE, QueueData, TopicConfig,
+    TopicRouteData,
 };
 use protocol::constants::{MASTER_ID, ORDER_TOPIC_CONFIG};
 use serde_json::json;
@@ -90,13 +91,13 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
         "topicStatus",
         "First and last offset of each queue, and the time of the last message",
         &[TOPIC, ROUTE_OF],
-        |call| Box::pin(status(call)),
+        |call| Box::pin(show_status(call)),
     ),
     MqadminCommand::query(
         "topicClusterList",
         "The clusters that have a topic",
         &[TOPIC],
-        |call| Box::pin(clusters(call)),
+        |call| Box::pin(show_clusters(call)),
     ),
     MqadminCommand::query(
         "topicList",
@@ -125,14 +126,14 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
             value('v', "orderConf", "brokerName:queues;brokerName:queues"),
             required('m', "method", "get, put or delete"),
         ],
-        |call| Box::pin(order(call)),
+        |call| Box::pin(manage_order_conf(call)),
     ),
 ];
 
 async fn update(call: MqadminCommandContext) -> Result<()> {
     let masters = call.masters("brokerAddr", "clusterName").await?;
-    let unit = |long, bit| {
-        if call.parse_bool(long) == Some(true) {
+    let flag_bit = |option, bit| {
+        if call.parse_bool(option) == Some(true) {
             bit
         } else {
             0
@@ -144,30 +145,36 @@ async fn update(call: MqadminCommandContext) -> Result<()> {
         write_queue_nums: call.number("writeQueueNums")?.unwrap_or(8),
         perm: call.number("perm")?.unwrap_or(PERM_READ | PERM_WRITE),
         order: call.parse_bool("order") == Some(true),
-        topic_sys_flag: unit("unit", 1) | unit("hasUnitSub", 2),
+        topic_sys_flag: flag_bit("unit", 1) | flag_bit("hasUnitSub", 2),
         ..TopicConfig::default()
     };
+
     let attributes = call.get("attributes");
     let broker = call.get("brokerAddr");
-    let (update, scope) = match broker {
+    let (order_conf_mode, scope) = match broker {
         Some(_) => (OrderConfUpdateMode::Merge, "broker"),
         None => (OrderConfUpdateMode::Replace, "cluster"),
     };
     let order_conf = call
         .admin
-        .apply_topic(&masters, &topic, attributes, update)
+        .apply_topic(&masters, &topic, attributes, order_conf_mode)
         .await
         .into_result()?;
-    let created = |address: &str| say!("create topic to {address} success.");
+
+    // Apache's tool prints these lines before the orderConf for a cluster, but after it for a
+    // broker.
+    let print_created = |address: &str| say!("create topic to {address} success.");
     if broker.is_none() {
-        masters.iter().for_each(|address| created(address));
+        masters.iter().for_each(|address| print_created(address));
     }
     if let Some(entries) = order_conf {
         say!("set {scope} orderConf. isOrder=true, orderConf=[{entries}]");
     }
     if let Some(address) = broker {
-        created(address);
+        print_created(address);
     }
+
+    // A removal such as `-c` is printed as `-c=`.
     let changes: Vec<String> = attributes
         .iter()
         .flat_map(|changes| changes.split(','))
@@ -223,44 +230,49 @@ async fn update_perm(call: MqadminCommandContext) -> Result<()> {
     let perm: i32 = call.require_number("perm")?;
     let route = call.admin.require_route(topic).await?;
     let broker = call.get("brokerAddr");
+
     for address in call.masters("brokerAddr", "clusterName").await? {
-        let data = route
+        let queues = route
             .broker_datas
             .iter()
             .find(|data| data.broker_addrs.get(&MASTER_ID) == Some(&address))
-            .and_then(|broker| {
-                route
-                    .queue_datas
-                    .iter()
-                    .find(|q| q.broker_name == broker.broker_name)
-            });
-        let Some(data) = data else {
-            // Only some brokers of the cluster may have the topic.
+            .and_then(|data| queues_on(&route, &data.broker_name));
+        let Some(queues) = queues else {
+            // With `--clusterName`, some of the masters may not have the topic.
             if broker.is_none() {
                 continue;
             }
             bail!("{address} is no master with the topic {topic}");
         };
-        if broker.is_some() && data.perm == perm {
+        if broker.is_some() && queues.perm == perm {
             say!("new perm equals to the old one!");
             return Ok(());
         }
+
         let config = TopicConfig {
-            read_queue_nums: data.read_queue_nums,
-            write_queue_nums: data.write_queue_nums,
-            topic_sys_flag: data.topic_sys_flag,
+            read_queue_nums: queues.read_queue_nums,
+            write_queue_nums: queues.write_queue_nums,
+            topic_sys_flag: queues.topic_sys_flag,
             ..TopicConfig::new(topic, 0, perm)
         };
         call.admin.create_topic(&address, &config).await?;
         say!(
             "update topic perm from {} to {perm} in {address} success.",
-            data.perm
+            queues.perm
         );
         if broker.is_some() {
             say!("{}.", java::topic(&config, ""));
         }
     }
     Ok(())
+}
+
+/// The queue counts and the permission that a topic has on one broker.
+fn queues_on<'a>(route: &'a TopicRouteData, broker_name: &str) -> Option<&'a QueueData> {
+    route
+        .queue_datas
+        .iter()
+        .find(|queues| queues.broker_name == broker_name)
 }
 
 const ROUTE: MqadminTableLayout = MqadminTableLayout {
@@ -281,30 +293,28 @@ async fn show_route(call: MqadminCommandContext) -> Result<()> {
     if !call.has("list") {
         return call.output.print(&route);
     }
+
     let mut listing = MqadminTable::new(&ROUTE);
-    let mut read = 0;
-    let mut write = 0;
+    let mut read_total = 0;
+    let mut write_total = 0;
     let mut brokers: Vec<_> = route.broker_datas.iter().collect();
     brokers.sort_by_key(|broker| &broker.broker_name);
     for broker in brokers {
-        let Some(data) = route
-            .queue_datas
-            .iter()
-            .find(|q| q.broker_name == broker.broker_name)
-        else {
+        let Some(queues) = queues_on(&route, &broker.broker_name) else {
             continue;
         };
-        read += data.read_queue_nums;
-        write += data.write_queue_nums;
+        read_total += queues.read_queue_nums;
+        write_total += queues.write_queue_nums;
         listing.row([
             json!(broker.cluster),
             json!(broker.broker_name),
             json!(java::map(&broker.broker_addrs)),
-            json!(data.read_queue_nums),
-            json!(data.write_queue_nums),
-            json!(data.perm),
+            json!(queues.read_queue_nums),
+            json!(queues.write_queue_nums),
+            json!(queues.perm),
         ]);
     }
+
     call.output.show(&listing.json(), || {
         crate::output::print(&listing.text());
         say!("{}", "-".repeat(158));
@@ -317,8 +327,8 @@ async fn show_route(call: MqadminCommandContext) -> Result<()> {
             json!("Total:"),
             json!(names.len()),
             json!(""),
-            json!(read),
-            json!(write),
+            json!(read_total),
+            json!(write_total),
             json!(""),
         ];
         say!("{}", java::format(ROUTE.row_format, &total));
@@ -337,40 +347,43 @@ const STATUS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-async fn status(call: MqadminCommandContext) -> Result<()> {
+async fn show_status(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = call
         .admin
         .require_route(call.get("cluster").unwrap_or(topic))
         .await?;
+
     let mut listing = MqadminTable::new(&STATUS);
     let mut tps = 0.0;
-    let mut names: Vec<&str> = route
+    let mut broker_names: Vec<&str> = route
         .broker_datas
         .iter()
         .map(|b| b.broker_name.as_str())
         .collect();
-    names.sort_unstable();
-    for address in names
+    broker_names.sort_unstable();
+    for address in broker_names
         .iter()
         .filter_map(|name| select_broker_addr(&route, name))
     {
         let stats = call.admin.topic_stats(&address, topic).await?;
         tps += stats.topic_put_tps.unwrap_or_default();
+
         for (queue, offset) in stats.offset_table.iter() {
-            let updated = match offset.last_update_timestamp {
+            let last_update = match offset.last_update_timestamp {
                 0 => String::new(),
-                at => java::time(at),
+                ms => java::time(ms),
             };
             listing.row([
                 json!(queue.broker_name),
                 json!(queue.queue_id),
                 json!(offset.min_offset),
                 json!(offset.max_offset),
-                json!(updated),
+                json!(last_update),
             ]);
         }
     }
+
     call.output.show(&listing.json(), || {
         crate::output::print(&listing.text());
         say!("\nTopic Put TPS: {tps:?}");
@@ -386,7 +399,7 @@ fn clusters_of(route: &TopicRouteData) -> BTreeSet<&str> {
         .collect()
 }
 
-async fn clusters(call: MqadminCommandContext) -> Result<()> {
+async fn show_clusters(call: MqadminCommandContext) -> Result<()> {
     let route = call.admin.require_route(call.require("topic")).await?;
     let names = clusters_of(&route);
     call.output
@@ -436,6 +449,7 @@ async fn list(call: MqadminCommandContext) -> Result<()> {
             .output
             .show(&topics, || topics.iter().for_each(|topic| say!("{topic}")));
     }
+
     let mut listing = MqadminTable::new(&USED);
     for topic in topics.iter().filter(|topic| !is_retry_or_dlq(topic)) {
         // The topic may have been deleted meanwhile.
@@ -444,7 +458,10 @@ async fn list(call: MqadminCommandContext) -> Result<()> {
             .first()
             .map(|name| (*name).to_owned())
             .unwrap_or_default();
+
         let mut groups = groups_of(&call, &route, topic).await?;
+
+        // A topic without consumers still gets a row.
         if groups.is_empty() {
             groups.insert(String::new());
         }
@@ -472,18 +489,22 @@ async fn allocate_queues(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-async fn order(call: MqadminCommandContext) -> Result<()> {
+async fn manage_order_conf(call: MqadminCommandContext) -> Result<()> {
     let topic = call.require("topic");
     match call.require("method") {
         "get" => {
-            let found = call.admin.get_kv(ORDER_TOPIC_CONFIG, topic).await?;
-            let found = found.with_context(|| format!("{topic} has no orderConf"))?;
-            say!("get orderConf success. topic=[{topic}], orderConf=[{found}] ");
+            let order_conf = call
+                .admin
+                .get_kv(ORDER_TOPIC_CONFIG, topic)
+                .await?
+                .with_context(|| format!("{topic} has no orderConf"))?;
+            say!("get orderConf success. topic=[{topic}], orderConf=[{order_conf}] ");
         }
         "put" => {
-            let queues = call.get("orderConf").filter(|queues| !queues.is_empty());
-            let queues =
-                queues.context("put needs --orderConf brokerName:queues;brokerName:queues")?;
+            let queues = call
+                .get("orderConf")
+                .filter(|queues| !queues.is_empty())
+                .context("put needs --orderConf brokerName:queues;brokerName:queues")?;
             call.admin.put_kv(ORDER_TOPIC_CONFIG, topic, queues).await?;
             say!("update orderConf success. topic=[{topic}], orderConf=[{queues}]");
         }

@@ -1,4 +1,4 @@
-//! Commands for the users of 5.3 and their permissions.
+//! Commands for users and their permissions, as in the `mqadmin` of RocketMQ 5.3.
 
 use anyhow::{Result, bail};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
@@ -10,7 +10,8 @@ use super::{
     BROKER, CLUSTER, MqadminCommand, MqadminCommandContext, MqadminOptionSpec, required, value,
 };
 
-/// Slaves get the change, too: those of upstream have users of their own.
+/// The `-c` option of commands that make changes. It includes slaves, because Apache's slaves keep
+/// their own users.
 const EVERY_BROKER: MqadminOptionSpec = value('c', "clusterName", "Every broker of this cluster");
 const USER: MqadminOptionSpec = required('u', "username", "Name of the user");
 const TYPE: MqadminOptionSpec = value('t', "userType", "Super, or Normal (the default)");
@@ -192,7 +193,8 @@ const ACLS: MqadminTableLayout = MqadminTableLayout {
     ],
 };
 
-fn list(text: Option<&str>) -> Vec<String> {
+/// Splits a comma-separated option value, dropping blanks and empty items.
+fn split_list(text: Option<&str>) -> Vec<String> {
     text.unwrap_or_default()
         .split(',')
         .map(str::trim)
@@ -201,7 +203,7 @@ fn list(text: Option<&str>) -> Vec<String> {
         .collect()
 }
 
-fn info(call: &MqadminCommandContext) -> UserInfo {
+fn user_from_options(call: &MqadminCommandContext) -> UserInfo {
     let text = |name: &str| call.get(name).map(str::to_owned);
     UserInfo {
         username: call.require("username").to_owned(),
@@ -213,7 +215,9 @@ fn info(call: &MqadminCommandContext) -> UserInfo {
 
 async fn create_user(call: MqadminCommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
-        call.admin.create_user(&broker, &info(&call)).await?;
+        call.admin
+            .create_user(&broker, &user_from_options(&call))
+            .await?;
         say!("create user to {broker} success.");
     }
     Ok(())
@@ -222,7 +226,7 @@ async fn create_user(call: MqadminCommandContext) -> Result<()> {
 async fn update_user(call: MqadminCommandContext) -> Result<()> {
     let info = UserInfo {
         user_status: call.get("userStatus").map(str::to_owned),
-        ..info(&call)
+        ..user_from_options(&call)
     };
     if info.password.is_none() && info.user_type.is_none() && info.user_status.is_none() {
         bail!("expected --password, --userType or --userStatus");
@@ -244,7 +248,7 @@ async fn delete_user(call: MqadminCommandContext) -> Result<()> {
     Ok(())
 }
 
-/// The broker of the option, or one master of the cluster.
+/// The address given with `--brokerAddr`, or else that of one master of `--clusterName`.
 async fn one_master(call: &MqadminCommandContext) -> Result<String> {
     let mut masters = call.masters("brokerAddr", "clusterName").await?;
     Ok(masters.swap_remove(0))
@@ -282,9 +286,9 @@ async fn list_users(call: MqadminCommandContext) -> Result<()> {
 async fn copy_users(call: MqadminCommandContext) -> Result<()> {
     let from = call.require("fromBroker");
     let to = call.require("toBroker");
-    let wanted = list(call.get("usernames"));
+    let usernames = split_list(call.get("usernames"));
     let mut users = call.admin.users(from, "").await?;
-    users.retain(|user| wanted.is_empty() || wanted.contains(&user.username));
+    users.retain(|user| usernames.is_empty() || usernames.contains(&user.username));
     for user in users {
         call.admin.copy_user(to, &user).await?;
         say!(
@@ -298,11 +302,11 @@ async fn copy_users(call: MqadminCommandContext) -> Result<()> {
 async fn grant(call: MqadminCommandContext, verb: &str) -> Result<()> {
     let entry = |resource| PolicyEntryInfo {
         resource,
-        actions: list(call.get("actions")),
+        actions: split_list(call.get("actions")),
         decision: call.require("decision").to_owned(),
-        source_ips: list(call.get("sourceIp")),
+        source_ips: split_list(call.get("sourceIp")),
     };
-    let entries = list(call.get("resources")).into_iter().map(entry);
+    let entries = split_list(call.get("resources")).into_iter().map(entry);
     let acl = AclInfo {
         subject: Some(call.require("subject").to_owned()),
         policies: vec![PolicyInfo {
@@ -310,6 +314,7 @@ async fn grant(call: MqadminCommandContext, verb: &str) -> Result<()> {
             policy_type: None,
         }],
     };
+
     for broker in brokers(&call).await? {
         call.admin.grant(&broker, &acl).await?;
         say!("{verb} acl to {broker} success.");
@@ -332,23 +337,18 @@ fn show_acls(call: &MqadminCommandContext, acls: impl IntoIterator<Item = AclInf
     for acl in acls {
         for policy in acl.policies {
             for entry in policy.entries {
-                let PolicyEntryInfo {
-                    actions,
-                    decision,
-                    resource,
-                    source_ips,
-                } = entry;
+                let source_ips = if entry.source_ips.is_empty() {
+                    json!(null)
+                } else {
+                    json!(format!("[{}]", entry.source_ips.join(", ")))
+                };
                 listing.row([
                     json!(acl.subject),
                     json!(policy.policy_type),
-                    json!(resource),
-                    json!(format!("[{}]", actions.join(", "))),
-                    if source_ips.is_empty() {
-                        json!(null)
-                    } else {
-                        json!(format!("[{}]", source_ips.join(", ")))
-                    },
-                    json!(decision),
+                    json!(entry.resource),
+                    json!(format!("[{}]", entry.actions.join(", "))),
+                    source_ips,
+                    json!(entry.decision),
                 ]);
             }
         }
@@ -367,17 +367,18 @@ async fn list_acls(call: MqadminCommandContext) -> Result<()> {
     let filter = |name: &str| call.get(name).unwrap_or_default();
     let acls = call
         .admin
-        .acls(&broker, filter("subject"), filter("resource"));
-    show_acls(&call, acls.await?)
+        .acls(&broker, filter("subject"), filter("resource"))
+        .await?;
+    show_acls(&call, acls)
 }
 
 async fn copy_acls(call: MqadminCommandContext) -> Result<()> {
     let from = call.require("fromBroker");
     let to = call.require("toBroker");
-    let wanted = list(call.get("subjects"));
+    let subjects = split_list(call.get("subjects"));
     for acl in call.admin.acls(from, "", "").await? {
         let subject = acl.subject.clone().unwrap_or_default();
-        if wanted.is_empty() || wanted.contains(&subject) {
+        if subjects.is_empty() || subjects.contains(&subject) {
             call.admin.grant(to, &acl).await?;
             say!("copy acl of {subject} from {from} to {to} success.");
         }

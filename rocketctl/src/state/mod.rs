@@ -1,9 +1,14 @@
 //! The files of a local cluster, through which its supervisor informs the other commands.
 //!
-//! The directory `<data>/<namespace>/<name>/` has `cluster.yaml` (the wanted cluster),
-//! `addresses.json`, `state.json` (the running pods), `groups.json` (the broker groups that
-//! exist), `lock` (held by the supervisor while it runs, so that a dead one is recognised),
-//! `hosts`, `logs/`, and a directory for each pod with its configuration and data.
+//! The directory `<data>/<namespace>/<name>/` contains:
+//!
+//! - `cluster.yaml`: the desired cluster
+//! - `addresses.json`: the network and the address of each pod
+//! - `state.json`: the running pods
+//! - `groups.json`: the broker groups that exist
+//! - `lock`: held by the supervisor while it runs, so that a dead supervisor is detected
+//! - `hosts` and `logs/`
+//! - a directory for each pod, with its configuration and data
 
 pub(crate) mod network;
 pub(crate) mod secrets;
@@ -23,26 +28,28 @@ use serde::{Deserialize, Serialize};
 use self::network::{LocalClusterLoopbackNetwork, LocalPodAddressAllocator};
 use self::secrets::LocalClusterCredentialPaths;
 
-/// This variable is set for every pod's process. The process then ends with its supervisor, and
-/// `mqshutdown` does not stop it.
+/// An environment variable that is set for every pod's process, to the supervisor's process id. The
+/// process then exits with its supervisor, and `mqshutdown` does not stop it.
 pub(crate) const SUPERVISED: &str = "ROCKETCTL_SUPERVISED";
-/// In the data directory: a directory for each bucket of S3. No namespace can have this name.
+/// The subdirectory of the data directory that holds one directory for each S3 bucket. No namespace
+/// can have this name.
 pub(crate) const BUCKETS: &str = ".buckets";
 
+/// The data directory, which contains the directories of all local clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalClustersRootDir(PathBuf);
 
 impl LocalClustersRootDir {
-    /// `--data-dir`, or else the data directory of XDG.
-    pub(crate) fn new(given: Option<PathBuf>) -> Result<Self> {
-        if let Some(path) = given {
+    /// Uses `--data-dir`, or else `rocketcluster` in the XDG data directory.
+    pub(crate) fn new(data_dir: Option<PathBuf>) -> Result<Self> {
+        if let Some(path) = data_dir {
             return Ok(Self(std::path::absolute(path)?));
         }
-        if let Some(data) = std::env::var_os("XDG_DATA_HOME")
+        if let Some(xdg_data_home) = std::env::var_os("XDG_DATA_HOME")
             .map(PathBuf::from)
             .filter(|p| p.is_absolute())
         {
-            return Ok(Self(data.join("rocketcluster")));
+            return Ok(Self(xdg_data_home.join("rocketcluster")));
         }
         let home = std::env::var_os("HOME").context(
             "neither XDG_DATA_HOME nor HOME is set; set the data directory with --data-dir",
@@ -64,23 +71,23 @@ impl LocalClustersRootDir {
 
     /// All clusters that were started and not deleted.
     pub(crate) fn clusters(&self) -> Result<Vec<LocalClusterDir>> {
-        let mut found = Vec::new();
+        let mut clusters = Vec::new();
         let cannot_read = |path: &Path| format!("cannot read {}", path.display());
         for namespace in subdirectories(&self.0).with_context(|| cannot_read(&self.0))? {
             let path = self.0.join(&namespace);
             let names = match subdirectories(&path) {
-                // Such as `lost+found`, if the directory is a mounted volume.
+                // For example `lost+found`, if the data directory is a mounted volume.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => continue,
                 names => names.with_context(|| cannot_read(&path))?,
             };
             for name in names {
                 let directory = self.cluster(&namespace, &name);
                 if directory.manifest().exists() {
-                    found.push(directory);
+                    clusters.push(directory);
                 }
             }
         }
-        Ok(found)
+        Ok(clusters)
     }
 
     /// The networks of all clusters, running or not.
@@ -115,6 +122,7 @@ fn subdirectories(path: &Path) -> io::Result<BTreeSet<String>> {
     Ok(names)
 }
 
+/// The directory of one local cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalClusterDir {
     pub(crate) namespace: String,
@@ -122,7 +130,7 @@ pub(crate) struct LocalClusterDir {
     pub(crate) path: PathBuf,
 }
 
-/// The supervisor of a cluster holds this lock.
+/// The file lock that the supervisor of a cluster holds while it runs.
 pub(crate) struct LocalSupervisorFileLock(
     #[expect(dead_code, reason = "the lock lasts as long as the file is open")] File,
 );
@@ -145,7 +153,7 @@ impl LocalClusterDir {
         }
     }
 
-    /// Takes the lock; `None` if another process has it.
+    /// Takes the supervisor's lock. Returns `None` if another process holds it.
     pub(crate) fn lock(&self) -> Result<Option<LocalSupervisorFileLock>> {
         let path = self.path.join("lock");
         let file = File::options()
@@ -176,7 +184,8 @@ impl LocalClusterDir {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
-    /// For the number of each existing broker group, why it takes no messages, if so.
+    /// The existing broker groups by number, each with the reason why it accepts no messages, if
+    /// any.
     pub(crate) fn groups(&self) -> Result<Option<BTreeMap<i32, Option<BrokerGroupCloseReason>>>> {
         self.read_json("groups.json")
     }
@@ -188,7 +197,7 @@ impl LocalClusterDir {
         self.replace("groups.json", &serde_json::to_vec(groups)?)
     }
 
-    /// How far failover had come in the last run.
+    /// The failover settings that the previous run had reached.
     pub(crate) fn failover(&self) -> Result<FailoverSettings> {
         Ok(self.read_json("failover.json")?.unwrap_or_default())
     }
@@ -197,7 +206,7 @@ impl LocalClusterDir {
         self.replace("failover.json", &serde_json::to_vec(failover)?)
     }
 
-    /// How far the cluster has moved in from Apache RocketMQ.
+    /// The progress of the cluster's migration from Apache RocketMQ.
     pub(crate) fn migration(&self) -> Result<Option<MigrationSettings>> {
         Ok(self.read_json("migration.json")?.flatten())
     }
@@ -225,21 +234,24 @@ impl LocalClusterDir {
         self.replace("addresses.json", &serde_json::to_vec_pretty(addresses)?)
     }
 
-    /// Replaces a file. A reader sees either the old or the new content.
+    /// Atomically replaces a file of this cluster: a reader sees either the old or the new content.
     pub(crate) fn replace(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.path.join(name);
         replace(&path, bytes).with_context(|| format!("cannot write {}", path.display()))
     }
 }
 
-/// Nobody else on this computer can read the new file, which may have a password.
+/// Atomically replaces a file. Only its owner can read the new file, because it may contain a
+/// password.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;
     }
+
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".tmp");
     let temporary = path.with_file_name(name);
+
     let mut file = File::options()
         .create(true)
         .truncate(true)
@@ -248,6 +260,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
         .open(&temporary)?;
     file.write_all(bytes)?;
     drop(file);
+
     std::fs::rename(&temporary, path)
 }
 
@@ -279,8 +292,8 @@ pub(crate) enum LocalPodPhase {
 pub(crate) struct LocalPodState {
     pub(crate) name: String,
     pub(crate) program: String,
-    /// The role according to the broker's file. In a dledger group only the brokers know the
-    /// current one.
+    /// The role according to the broker's configuration file. In a dledger group, only the brokers
+    /// know the current role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) configured_role: Option<ConfiguredBrokerRole>,
     pub(crate) address: String,
@@ -288,7 +301,7 @@ pub(crate) struct LocalPodState {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) grpc: Option<String>,
     pub(crate) phase: LocalPodPhase,
-    /// The pod answers, ready or not.
+    /// Whether the pod responds to probes, even if it is not ready.
     pub(crate) live: bool,
     /// Why the pod is not ready, or why it crashed last.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -296,12 +309,12 @@ pub(crate) struct LocalPodState {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) pid: Option<u32>,
     pub(crate) restarts: u32,
-    /// Grows with each restart for new settings.
+    /// Increases with each restart that applies new settings.
     pub(crate) revision: u64,
-    /// Time of its start in milliseconds.
+    /// When the pod started, in milliseconds since 1970.
     #[serde(rename = "since")]
     pub(crate) started_ms: i64,
-    /// Time between its start and when it was ready.
+    /// How long the pod took from its start to become ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ready_after_ms: Option<u64>,
     pub(crate) log: PathBuf,
@@ -315,19 +328,20 @@ pub(crate) struct LocalClusterState {
     #[serde(rename = "supervisor")]
     pub(crate) supervisor_pid: u32,
     pub(crate) phase: LocalClusterPhase,
-    /// Number of the last applied manifest. `up` waits for its own.
+    /// The number of the last applied manifest. `up` waits until this reaches the number of the
+    /// manifest that it submitted.
     pub(crate) revision: u64,
     /// Why the last manifest could not be applied.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) problem: String,
-    /// What the next step waits for.
+    /// What the supervisor is waiting for before its next step.
     #[serde(rename = "waiting", default, skip_serializing_if = "Option::is_none")]
     pub(crate) waiting_for: Option<String>,
     /// The progress of the removal of a broker group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scale_in: Option<String>,
     pub(crate) name_servers: Vec<String>,
-    /// How commands reach the servers, if these have users or TLS.
+    /// The credentials with which commands reach the servers, if the cluster has users or TLS.
     #[serde(default, skip_serializing_if = "LocalClusterCredentialPaths::is_open")]
     pub(crate) access: LocalClusterCredentialPaths,
     #[serde(rename = "data")]
@@ -336,6 +350,7 @@ pub(crate) struct LocalClusterState {
 }
 
 impl LocalClusterState {
+    /// The number of ready pods.
     pub(crate) fn ready(&self) -> usize {
         self.pods
             .iter()
@@ -344,8 +359,8 @@ impl LocalClusterState {
     }
 }
 
-/// How to reach these servers (`host:port` separated by `;`), if they belong to a running cluster
-/// with users or TLS.
+/// The credentials for `servers` (`host:port` separated by `;`), if they belong to a running local
+/// cluster with users or TLS.
 pub(crate) fn access_to(
     root: &LocalClustersRootDir,
     servers: &str,
@@ -359,69 +374,65 @@ pub(crate) fn running_with(
     root: &LocalClustersRootDir,
     servers: &str,
 ) -> Result<Option<LocalClusterState>> {
-    let is_asked = |address: &String| servers.split(';').any(|one| one.trim() == address);
-    let state = root
-        .clusters()?
-        .into_iter()
-        .filter_map(|cluster| cluster.state().filter(|_| cluster.is_running()))
-        .find(|state| {
-            state
-                .pods
-                .iter()
-                .map(|pod| &pod.address)
-                .chain(&state.name_servers)
-                .any(is_asked)
-        });
-    Ok(state)
+    let is_listed = |address: &String| servers.split(';').any(|server| server.trim() == address);
+    for cluster in root.clusters()? {
+        if let Some(state) = cluster.state()
+            && cluster.is_running()
+        {
+            let has_listed_pod = state.pods.iter().any(|pod| is_listed(&pod.address));
+            if has_listed_pod || state.name_servers.iter().any(is_listed) {
+                return Ok(Some(state));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// The running cluster for a command: the one with this name, or the only one.
 pub(crate) fn running(
     root: &LocalClustersRootDir,
-    wanted: Option<&str>,
+    name: Option<&str>,
 ) -> Result<(LocalClusterDir, LocalClusterState)> {
-    let directory = select(
-        root.clusters()?
-            .into_iter()
-            .filter(LocalClusterDir::is_running)
-            .collect(),
-        wanted,
-        "running",
-    )?;
+    let mut clusters = root.clusters()?;
+    clusters.retain(LocalClusterDir::is_running);
+    let directory = select(clusters, name, "running")?;
     let state = directory
         .state()
         .with_context(|| format!("{} is just starting; try again", directory.title()))?;
     Ok((directory, state))
 }
 
+/// Selects the cluster called `name` from `candidates`, or the only candidate if no name is given.
+///
+/// `condition` describes the candidates in error messages, for example "running".
 pub(crate) fn select(
-    mut found: Vec<LocalClusterDir>,
-    wanted: Option<&str>,
-    what: &str,
+    mut candidates: Vec<LocalClusterDir>,
+    name: Option<&str>,
+    condition: &str,
 ) -> Result<LocalClusterDir> {
-    if let Some(wanted) = wanted {
-        let matches = |c: &LocalClusterDir| {
-            c.name == wanted || format!("{}/{}", c.namespace, c.name) == wanted
-        };
-        found.retain(matches);
-        if found.is_empty() {
-            bail!("no local cluster {wanted} is {what}; `rocketctl status` lists them all");
+    if let Some(name) = name {
+        let has_name =
+            |c: &LocalClusterDir| c.name == name || format!("{}/{}", c.namespace, c.name) == name;
+        candidates.retain(has_name);
+        if candidates.is_empty() {
+            bail!("no local cluster {name} is {condition}; `rocketctl status` lists them all");
         }
     }
-    match found.len() {
-        0 => bail!("no local cluster is {what}; `rocketctl up -f FILE` starts one"),
-        1 => Ok(found.remove(0)),
+
+    match candidates.len() {
+        0 => bail!("no local cluster is {condition}; `rocketctl up -f FILE` starts one"),
+        1 => Ok(candidates.remove(0)),
         _ => {
-            let names: Vec<String> = found.iter().map(LocalClusterDir::title).collect();
+            let names: Vec<String> = candidates.iter().map(LocalClusterDir::title).collect();
             bail!(
-                "several local clusters are {what} ({}): select one with --local NAME",
+                "several local clusters are {condition} ({}): select one with --local NAME",
                 names.join(", ")
             )
         }
     }
 }
 
-/// The role that a broker has according to its file.
+/// The role of a broker according to its configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ConfiguredBrokerRole {
     Master,
@@ -438,7 +449,7 @@ pub(crate) fn local_name_servers(
     Ok(running(root, cluster)?.1.name_servers.join(";"))
 }
 
-/// The address of the broker of the running local cluster that has this pod, or of its first one.
+/// The address of the broker in `pod` of the running local cluster, or else of its first broker.
 pub(crate) fn local_broker(
     root: &LocalClustersRootDir,
     cluster: Option<&str>,

@@ -11,13 +11,15 @@ use serde::{Deserialize, Serialize};
 /// Highest last octet of a pod's address. On a single address there are fewer pods, because the
 /// ports run out.
 const LAST_HOST: u8 = 254;
-/// Place of the first name server. Brokers begin later, so that additional name servers get places
-/// next to the first.
+/// The slot of the first name server. Brokers begin at a higher slot, so that additional name
+/// servers get slots next to the first.
 pub(crate) const FIRST_NAME_SERVER: u8 = 1;
+/// The slot of the first broker.
 pub(crate) const FIRST_BROKER: u8 = 11;
 /// Ports of a broker: clients, VIP channel port, replication, probes, elections.
 const BROKER_PORTS: [u16; 5] = [10_911, 10_909, 10_912, 10_913, 40_911];
-/// Ports of clusters on a single address: each cluster gets a block, and each pod ten ports of it.
+/// The first port for clusters that share a single address. Each cluster gets a block of ports, and
+/// each pod ten ports of that block.
 const FIRST_PORT: u16 = 20_000;
 const PORTS_PER_CLUSTER: u16 = 1_000;
 const PORTS_PER_POD: u16 = 10;
@@ -28,11 +30,12 @@ const PORTS_PER_POD: u16 = 10;
 pub(crate) enum LocalClusterLoopbackNetwork {
     /// 127.second.third.0/24.
     Own { second: u8, third: u8 },
-    /// 127.0.0.1 with ports from this one on.
+    /// 127.0.0.1, with the block of ports that begins at `first_port`.
     Shared { first_port: u16 },
 }
 
-/// The place of each pod in the network, which never changes.
+/// Assigns each pod a slot in the cluster's network. The slot determines the pod's address or its
+/// ports, and never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LocalPodAddressAllocator {
@@ -49,40 +52,40 @@ impl LocalPodAddressAllocator {
         }
     }
 
-    /// The place of a pod. A new pod gets the first free one from `first` on.
+    /// Returns the slot of a pod. A new pod gets the lowest free slot that is at least `first`.
     pub(crate) fn assign_slot(&mut self, pod: &str, first: u8) -> Result<u8> {
-        if let Some(place) = self.network_slots.get(pod) {
-            return Ok(*place);
+        if let Some(slot) = self.network_slots.get(pod) {
+            return Ok(*slot);
         }
-        let last = match self.network {
+
+        let last_slot = match self.network {
             LocalClusterLoopbackNetwork::Own { .. } => LAST_HOST,
             LocalClusterLoopbackNetwork::Shared { .. } => (PORTS_PER_CLUSTER / PORTS_PER_POD) as u8,
         };
-        let taken: BTreeSet<u8> = self.network_slots.values().copied().collect();
-        let Some(free) = (first..=last).find(|place| !taken.contains(place)) else {
-            bail!("there is no free address for {pod}: a local cluster has {last} addresses");
+        let used_slots: BTreeSet<u8> = self.network_slots.values().copied().collect();
+        let Some(free_slot) = (first..=last_slot).find(|slot| !used_slots.contains(slot)) else {
+            bail!("there is no free address for {pod}: a local cluster has {last_slot} addresses");
         };
-        self.network_slots.insert(pod.to_owned(), free);
-        Ok(free)
+
+        self.network_slots.insert(pod.to_owned(), free_slot);
+        Ok(free_slot)
     }
 
-    pub(crate) fn ip(&self, place: u8) -> IpAddr {
+    pub(crate) fn ip(&self, slot: u8) -> IpAddr {
         match self.network {
             LocalClusterLoopbackNetwork::Own { second, third } => {
-                Ipv4Addr::new(127, second, third, place).into()
+                Ipv4Addr::new(127, second, third, slot).into()
             }
             LocalClusterLoopbackNetwork::Shared { .. } => Ipv4Addr::LOCALHOST.into(),
         }
     }
 
     /// The port on which a pod really listens, for the `index`th port of its container.
-    pub(crate) fn port(&self, place: u8, index: usize, standard: u16) -> u16 {
+    pub(crate) fn port(&self, slot: u8, index: usize, standard_port: u16) -> u16 {
         match self.network {
-            LocalClusterLoopbackNetwork::Own { .. } => standard,
+            LocalClusterLoopbackNetwork::Own { .. } => standard_port,
             LocalClusterLoopbackNetwork::Shared { first_port } => {
-                first_port
-                    + u16::from(place - 1) * PORTS_PER_POD
-                    + u16::try_from(index).unwrap_or(0)
+                first_port + u16::from(slot - 1) * PORTS_PER_POD + u16::try_from(index).unwrap_or(0)
             }
         }
     }
@@ -93,60 +96,72 @@ pub(crate) fn has_loopback_range() -> bool {
     TcpListener::bind((Ipv4Addr::new(127, 0, 0, 2), 0)).is_ok()
 }
 
-/// Finds a network that no other cluster has and where nothing listens. With the same `seed` the
-/// networks are tried in the same order.
+/// Finds a network that is not in `used_networks` and on which nothing listens.
+///
+/// With the same `seed`, the networks are tried in the same order. `has_many_addresses` is the
+/// result of [`has_loopback_range`].
 pub(crate) fn choose(
     seed: &str,
-    taken: &BTreeSet<LocalClusterLoopbackNetwork>,
-    many: bool,
-    free: impl Fn(SocketAddr) -> bool,
+    used_networks: &BTreeSet<LocalClusterLoopbackNetwork>,
+    has_many_addresses: bool,
+    can_bind: impl Fn(SocketAddr) -> bool,
 ) -> Result<LocalClusterLoopbackNetwork> {
-    let clear = |network: &LocalClusterLoopbackNetwork| {
-        let probes: Vec<(u8, u16)> = match network {
-            LocalClusterLoopbackNetwork::Own { .. } => {
-                [(FIRST_NAME_SERVER, 9876), (FIRST_NAME_SERVER, 9877)]
-                    .into_iter()
-                    .chain(BROKER_PORTS.map(|port| (FIRST_BROKER, port)))
-                    .collect()
-            }
-            LocalClusterLoopbackNetwork::Shared { first_port } => vec![
-                (FIRST_NAME_SERVER, *first_port),
-                (FIRST_NAME_SERVER, first_port + 100),
-            ],
-        };
-        let addresses = LocalPodAddressAllocator::new(*network);
-        !taken.contains(network)
-            && probes
-                .iter()
-                .all(|(place, port)| free(SocketAddr::new(addresses.ip(*place), *port)))
+    let is_available = |network: &LocalClusterLoopbackNetwork| {
+        !used_networks.contains(network) && probe_addresses(*network).into_iter().all(&can_bind)
     };
-    if many {
-        // FNV-1a: clusters begin at different networks, but each cluster always at the same.
-        let hash = seed.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
-            (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
-        });
-        // 127.0 is used by many programs, and 127.255 contains the broadcast address.
-        const NETWORKS: u32 = 254 * 256;
-        let networks = (0..NETWORKS).map(|step| hash.wrapping_add(step) % NETWORKS);
-        let own = networks
-            .map(|index| LocalClusterLoopbackNetwork::Own {
-                second: (1 + index / 256) as u8,
-                third: (index % 256) as u8,
-            })
-            .find(clear);
-        if let Some(network) = own {
-            return Ok(network);
-        }
-        // A program listens on a standard port at every address, for example a RocketMQ that runs
-        // already.
+
+    if has_many_addresses && let Some(network) = own_networks(seed).find(is_available) {
+        return Ok(network);
     }
-    let blocks = (FIRST_PORT..u16::MAX - PORTS_PER_CLUSTER).step_by(usize::from(PORTS_PER_CLUSTER));
-    match blocks
+
+    // The system has a single loopback address, or a program listens on a standard port at every
+    // address (for example a RocketMQ that is already running).
+    let shared_network = (FIRST_PORT..u16::MAX - PORTS_PER_CLUSTER)
+        .step_by(usize::from(PORTS_PER_CLUSTER))
         .map(|first_port| LocalClusterLoopbackNetwork::Shared { first_port })
-        .find(clear)
-    {
+        .find(is_available);
+    match shared_network {
         Some(network) => Ok(network),
         None => bail!("no block of {PORTS_PER_CLUSTER} ports is free on 127.0.0.1"),
+    }
+}
+
+/// All usable /24 networks, beginning with one that depends only on `seed`.
+fn own_networks(seed: &str) -> impl Iterator<Item = LocalClusterLoopbackNetwork> {
+    // 127.0 is used by many programs, and 127.255 contains the broadcast address.
+    const NETWORK_COUNT: u32 = 254 * 256;
+
+    // FNV-1a: different clusters begin at different networks, but each always at the same one.
+    let hash = seed.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    });
+    (0..NETWORK_COUNT).map(move |step| {
+        let index = hash.wrapping_add(step) % NETWORK_COUNT;
+        LocalClusterLoopbackNetwork::Own {
+            second: (1 + index / 256) as u8,
+            third: (index % 256) as u8,
+        }
+    })
+}
+
+/// The addresses that must be free for a network to be chosen: those of its first name server and
+/// its first broker.
+fn probe_addresses(network: LocalClusterLoopbackNetwork) -> Vec<SocketAddr> {
+    let allocator = LocalPodAddressAllocator::new(network);
+    let address = |slot: u8, port: u16| SocketAddr::new(allocator.ip(slot), port);
+    match network {
+        LocalClusterLoopbackNetwork::Own { .. } => {
+            let mut addresses = vec![
+                address(FIRST_NAME_SERVER, 9876),
+                address(FIRST_NAME_SERVER, 9877),
+            ];
+            addresses.extend(BROKER_PORTS.map(|port| address(FIRST_BROKER, port)));
+            addresses
+        }
+        LocalClusterLoopbackNetwork::Shared { first_port } => vec![
+            address(FIRST_NAME_SERVER, first_port),
+            address(FIRST_BROKER, first_port + 100),
+        ],
     }
 }
 
@@ -174,7 +189,8 @@ mod tests {
         assert!(choose("x", &BTreeSet::new(), true, |_| false).is_err());
     }
 
-    /// Later versions read this file, and message ids contain the addresses that follow from it.
+    /// Later versions read this file, and message ids contain the addresses that are derived from
+    /// it.
     #[test]
     fn stored_addresses_keep_their_names() {
         for stored in [

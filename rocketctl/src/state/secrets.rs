@@ -1,9 +1,9 @@
 //! The Secrets of a local cluster: a directory for each, with a file for each key, as in a pod that
 //! mounts it. Nobody else on this computer can read them.
 //!
-//! They have the same names and the same content as those that the operator makes, and they stay
-//! until the cluster's data is deleted. One that the file of the cluster has counts before the
-//! stored one.
+//! They have the same names and content as those that the operator creates, and they are kept until
+//! the cluster's data is deleted. A Secret in the cluster's manifest takes precedence over a stored
+//! one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -19,7 +19,7 @@ use remoting::{ClientConfig, Credentials, TlsContext};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Secrets by name. It has no `Debug`, so that it gets into no log.
+/// The content of Secrets, by name. Never format it with `Debug`: it must not reach a log.
 pub(crate) type KubeSecretsByName = BTreeMap<String, SecretData>;
 
 /// The directory of a Secret. `cluster` is the directory of the cluster.
@@ -27,17 +27,17 @@ pub(crate) fn secret_dir(cluster: &Path, secret: &str) -> PathBuf {
     cluster.join("secrets").join(secret)
 }
 
-/// Why a Secret in a manifest is refused.
+/// Why a Secret in a manifest is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ParseSecretError {
-    /// Without the parser's error, which would quote a value.
+    /// The Secret cannot be parsed. The parser's error is omitted, because it would quote a value.
     #[error("expected text in stringData, and base64 in data; write numbers in quotes")]
     Malformed,
     #[error("{0:?} is not the name of a Secret or of a key in it")]
     InvalidName(String),
 }
 
-/// Reads a Secret from the file of a cluster.
+/// Parses a Secret from a cluster's manifest. Returns its name and its content.
 pub(crate) fn parse_secret(object: Value) -> Result<(String, SecretData), ParseSecretError> {
     let secret: Secret = serde_json::from_value(object).map_err(|_| ParseSecretError::Malformed)?;
     let name = secret.metadata.name.unwrap_or_default();
@@ -48,39 +48,43 @@ pub(crate) fn parse_secret(object: Value) -> Result<(String, SecretData), ParseS
         .map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()));
     let plain = secret.string_data.into_iter().flatten();
     let data: SecretData = encoded.chain(plain).collect();
-    // They become names of a directory and of its files.
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let is_odd =
-        |name: &&String| name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain);
-    match std::iter::once(&name).chain(data.keys()).find(is_odd) {
-        Some(wrong) => Err(ParseSecretError::InvalidName(wrong.clone())),
+
+    // The name and the keys become file names, so they must be safe to use in a path.
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let is_invalid =
+        |name: &&String| name.is_empty() || name.starts_with('.') || !name.chars().all(is_allowed);
+    match std::iter::once(&name).chain(data.keys()).find(is_invalid) {
+        Some(invalid_name) => Err(ParseSecretError::InvalidName(invalid_name.clone())),
         None => Ok((name, data)),
     }
 }
 
+/// Reads, creates and stores the Secrets of one local cluster.
 struct LocalSecretStore<'a> {
     cluster_dir: &'a Path,
     from_manifest: &'a KubeSecretsByName,
     resolved_secrets: KubeSecretsByName,
-    /// Otherwise nothing is written.
+    /// If false, this is a dry run that writes nothing.
     writes_files: bool,
 }
 
 impl LocalSecretStore<'_> {
     fn read(&self, name: &str) -> Result<Option<SecretData>> {
-        if let Some(given) = self.from_manifest.get(name) {
-            return Ok(Some(given.clone()));
+        if let Some(provided) = self.from_manifest.get(name) {
+            return Ok(Some(provided.clone()));
         }
+
         let directory = secret_dir(self.cluster_dir, name);
         let entries = match std::fs::read_dir(&directory) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             entries => entries.with_context(|| format!("cannot read {}", directory.display()))?,
         };
+
         let mut data = SecretData::new();
         for entry in entries {
             let path = entry?.path();
             let key = path.file_name().unwrap_or_default().to_string_lossy();
-            // What a stopped write left behind is no key.
+            // Skip temporary files that an interrupted write has left.
             if !key.ends_with(".tmp") {
                 let text = std::fs::read_to_string(&path)
                     .with_context(|| format!("cannot read {}", path.display()))?;
@@ -92,14 +96,15 @@ impl LocalSecretStore<'_> {
 
     fn write(&self, name: &str, data: &SecretData) -> Result<()> {
         let directory = secret_dir(self.cluster_dir, name);
-        let made = std::fs::DirBuilder::new()
+        std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&directory);
-        made.with_context(|| format!("cannot create the directory {}", directory.display()))?;
+            .create(&directory)
+            .with_context(|| format!("cannot create the directory {}", directory.display()))?;
+
         for (key, text) in data {
             let path = directory.join(key);
-            if std::fs::read_to_string(&path).is_ok_and(|there| there == *text) {
+            if std::fs::read_to_string(&path).is_ok_and(|stored| stored == *text) {
                 continue;
             }
             super::replace(&path, text.as_bytes())
@@ -108,7 +113,8 @@ impl LocalSecretStore<'_> {
         Ok(())
     }
 
-    /// The content of a Secret, which is made if it does not exist, and stored.
+    /// Returns the content of a Secret and stores it. Calls `make` if the Secret does not exist
+    /// yet.
     fn ensure(
         &mut self,
         name: &str,
@@ -121,6 +127,7 @@ impl LocalSecretStore<'_> {
         self.keep(name, data)
     }
 
+    /// Adds a Secret to the result, and writes it to disk unless this is a dry run.
     fn keep(&mut self, name: &str, data: SecretData) -> Result<SecretData> {
         if self.writes_files {
             self.write(name, &data)?;
@@ -129,76 +136,115 @@ impl LocalSecretStore<'_> {
         Ok(data)
     }
 
-    fn user(&mut self, secret: &str, name: &str) -> Result<SecretData> {
+    /// Returns the Secret of a user, and creates it with a random password if it does not exist.
+    fn ensure_user(&mut self, secret: &str, name: &str) -> Result<SecretData> {
         self.ensure(secret, || Ok(security::user(name, random()?)))
     }
 
-    fn certificate(&mut self, cluster: &ValidatedClusterSpec, name: &str, now: i64) -> Result<()> {
-        if name != names::tls_secret(&cluster.name) {
-            let data = self.read(name)?.with_context(|| {
-                format!("spec.security.tls names the Secret {name}: it must be in the same file")
-            })?;
-            security::check_certificate(&data).map_err(|why| unusable(name, &why))?;
-            // Only the last step is verified, beforehand: the old Secret may have expired.
-            if cluster
-                .security
-                .tls
-                .as_ref()
-                .is_some_and(|tls| tls.extra_ca.is_none() && tls.checks)
-            {
-                let pem = ClientTlsPemBundle {
-                    certificate: data[security::CERTIFICATE].clone(),
-                    key: data[security::PRIVATE_KEY].clone(),
-                    ca_certificate: data.get(security::CA_CERTIFICATE).cloned(),
-                };
-                remoting::tls::verify_mutual(&pem, now).map_err(|error| unusable(name, &error))?;
-            }
-            return self.keep(name, data).map(drop);
+    /// Validates and stores a TLS Secret that the user has provided.
+    fn import_certificate(
+        &mut self,
+        cluster: &ValidatedClusterSpec,
+        name: &str,
+        now: i64,
+    ) -> Result<()> {
+        let data = self.read(name)?.with_context(|| {
+            format!("spec.security.tls names the Secret {name}: it must be in the same file")
+        })?;
+        security::check_certificate(&data).map_err(|why| unusable(name, &why))?;
+
+        // Verify the certificate only for the last step of a TLS change, which is checked in advance.
+        // Earlier steps still use the old Secret, which may have expired.
+        let is_last_step = cluster
+            .security
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.extra_ca.is_none() && tls.checks);
+        if is_last_step {
+            let pem = ClientTlsPemBundle {
+                certificate: data[security::CERTIFICATE].clone(),
+                key: data[security::PRIVATE_KEY].clone(),
+                ca_certificate: data.get(security::CA_CERTIFICATE).cloned(),
+            };
+            remoting::tls::verify_mutual(&pem, now).map_err(|error| unusable(name, &error))?;
         }
-        let of_authority = names::ca_secret(&cluster.name);
-        let authority = self.ensure(&of_authority, || {
+
+        self.keep(name, data).map(drop)
+    }
+
+    /// Issues the servers' certificate from the cluster's own CA, if it is missing or due for renewal.
+    fn ensure_certificate(
+        &mut self,
+        cluster: &ValidatedClusterSpec,
+        name: &str,
+        now: i64,
+    ) -> Result<()> {
+        let ca_secret = names::ca_secret(&cluster.name);
+        let authority = self.ensure(&ca_secret, || {
             Ok(security::generate_ca(&cluster.name, now)?)
         })?;
-        let make = || Ok(security::issue_certificate(cluster, &authority, now)?);
-        let data = self.ensure(name, make)?;
-        let expires = data
+        let issue = || Ok(security::issue_certificate(cluster, &authority, now)?);
+        let data = self.ensure(name, issue)?;
+
+        let expiry = data
             .get(security::CERTIFICATE)
-            .map(|text| remoting::tls::expires(text));
-        match expires.flatten() {
-            Some(expires) if !security::needs_renewal(expires, now) => Ok(()),
-            _ => self.keep(name, make()?).map(drop),
+            .and_then(|text| remoting::tls::expires(text));
+        match expiry {
+            Some(expires_at) if !security::needs_renewal(expires_at, now) => Ok(()),
+            _ => self.keep(name, issue()?).map(drop),
         }
     }
 
-    /// All Secrets that the servers of the cluster need.
-    fn complete(
+    /// Creates and validates the Secrets of the administrator, of the brokers, and of `users`, which
+    /// maps Secret names to user names.
+    fn ensure_users(
+        &mut self,
+        cluster: &ValidatedClusterSpec,
+        users: &BTreeMap<String, String>,
+    ) -> Result<()> {
+        let check = |name: &str, data: &SecretData| {
+            security::check_user(data).map_err(|why| unusable(name, &why))
+        };
+
+        let admin_secret = names::admin_secret(&cluster.name);
+        let admin = self.ensure_user(&admin_secret, security::ADMIN)?;
+        check(&admin_secret, &admin)?;
+
+        // During a password rotation the brokers have two users, one for each generation.
+        let rotation = cluster.security.signs;
+        for generation in [Some(rotation.with), rotation.knows].into_iter().flatten() {
+            let name = names::internal_secret(&cluster.name, generation);
+            let broker_user = self.ensure_user(&name, &names::internal_username(generation))?;
+            check(&name, &broker_user)?;
+            self.keep(&name, security::broker_secret_data(&broker_user, &admin))?;
+        }
+
+        for (secret, user) in users {
+            let data = self.ensure_user(secret, user)?;
+            security::check_user_named(user, &data).map_err(|why| unusable(secret, &why))?;
+        }
+        Ok(())
+    }
+
+    /// Returns all Secrets that the servers of the cluster need, creating those that are missing.
+    fn resolve_all(
         mut self,
         cluster: &ValidatedClusterSpec,
         users: &BTreeMap<String, String>,
         now: i64,
     ) -> Result<KubeSecretsByName> {
         if cluster.security.authentication.is_some() {
-            let check = |name: &str, data: &SecretData| {
-                security::check_user(data).map_err(|why| unusable(name, &why))
-            };
-            let of_admin = names::admin_secret(&cluster.name);
-            let admin = self.user(&of_admin, security::ADMIN)?;
-            check(&of_admin, &admin)?;
-            let signs = cluster.security.signs;
-            for number in [Some(signs.with), signs.knows].into_iter().flatten() {
-                let name = names::internal_secret(&cluster.name, number);
-                let own = self.user(&name, &names::internal_username(number))?;
-                check(&name, &own)?;
-                self.keep(&name, security::broker_secret_data(&own, &admin))?;
-            }
-            for (secret, user) in users {
-                let data = self.user(secret, user)?;
-                security::check_user_named(user, &data).map_err(|why| unusable(secret, &why))?;
-            }
+            self.ensure_users(cluster, users)?;
         }
+
         if let Some(tls) = &cluster.security.tls {
+            let generated_secret = names::tls_secret(&cluster.name);
             for secret in std::iter::once(&tls.secret).chain(&tls.extra_ca) {
-                self.certificate(cluster, secret, now)?;
+                if *secret == generated_secret {
+                    self.ensure_certificate(cluster, secret, now)?;
+                } else {
+                    self.import_certificate(cluster, secret, now)?;
+                }
             }
         }
         Ok(self.resolved_secrets)
@@ -215,54 +261,57 @@ fn unusable(name: &str, why: &dyn std::fmt::Display) -> anyhow::Error {
     anyhow!("Secret {name} cannot be used: {why}")
 }
 
-/// The Secrets with which the servers of a cluster start. Makes those that are missing, and renews
-/// certificates. `given` are those of the cluster's file, `users` the names of its users by Secret,
-/// and `now` is in seconds since 1970. Without `stores`, no file changes; the same Secrets are
-/// refused.
+/// Returns the Secrets with which the servers of a cluster start. Creates those that are missing,
+/// and renews certificates.
+///
+/// `manifest_secrets` are the Secrets in the cluster's manifest, `users` maps Secret names to user
+/// names, and `now` is in seconds since 1970. If `should_write` is false, no file changes, but the
+/// same Secrets are rejected.
 pub(crate) fn prepare(
     directory: &Path,
     cluster: &ValidatedClusterSpec,
-    given: &KubeSecretsByName,
+    manifest_secrets: &KubeSecretsByName,
     users: &BTreeMap<String, String>,
     now: i64,
-    stores: bool,
+    should_write: bool,
 ) -> Result<KubeSecretsByName> {
     let store = LocalSecretStore {
         cluster_dir: directory,
-        from_manifest: given,
-        resolved_secrets: given.clone(),
-        writes_files: stores,
+        from_manifest: manifest_secrets,
+        resolved_secrets: manifest_secrets.clone(),
+        writes_files: should_write,
     };
-    store.complete(cluster, users, now)
+    store.resolve_all(cluster, users, now)
 }
 
-/// The names of all Secrets with users: those of the objects `users`, of the first user, and of the
-/// brokers.
+/// The names of all Secrets that hold a user: those in `users`, the administrator's, and the
+/// brokers'.
 pub(crate) fn user_secret_names(
     cluster: &ValidatedClusterSpec,
     users: &BTreeMap<String, String>,
 ) -> BTreeSet<String> {
-    let signs = cluster.security.signs;
-    [Some(signs.with), signs.knows]
+    let rotation = cluster.security.signs;
+    [Some(rotation.with), rotation.knows]
         .into_iter()
         .flatten()
-        .map(|number| names::internal_secret(&cluster.name, number))
+        .map(|generation| names::internal_secret(&cluster.name, generation))
         .chain([names::admin_secret(&cluster.name)])
         .chain(users.keys().cloned())
         .collect()
 }
 
-/// The users of RocketUser objects that are no longer in the file, by Secret. `known` are the
-/// Secrets that still count.
+/// The users whose RocketUser objects are no longer in the manifest, by Secret name.
+/// `current_secrets` are the Secrets that are still in use.
 pub(crate) fn removed_users(
     cluster: &Path,
-    known: &BTreeSet<String>,
+    current_secrets: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, String>> {
     let mut users = BTreeMap::new();
-    let secrets = cluster.join("secrets");
-    let names = super::subdirectories(&secrets)
-        .with_context(|| format!("cannot read {}", secrets.display()))?;
-    for name in names.difference(known) {
+    let secrets_dir = cluster.join("secrets");
+    let names = super::subdirectories(&secrets_dir)
+        .with_context(|| format!("cannot read {}", secrets_dir.display()))?;
+
+    for name in names.difference(current_secrets) {
         let path = secret_dir(cluster, name).join(security::USERNAME);
         match std::fs::read_to_string(&path) {
             // A Secret with a certificate has no user.
@@ -276,69 +325,74 @@ pub(crate) fn removed_users(
     Ok(users)
 }
 
-/// How this program reaches the servers of a cluster with users or TLS.
+/// Where this program finds the credentials and certificates for a cluster with users or TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LocalClusterCredentialPaths {
-    /// The directory with the user of brokers and tools.
+    /// The directory with the credentials that brokers and tools use.
     #[serde(rename = "user", default, skip_serializing_if = "Option::is_none")]
     internal_user_dir: Option<PathBuf>,
-    /// The directory with name and password of the first user, for people.
+    /// The directory with the name and password of the initial administrator, for people to sign
+    /// in.
     #[serde(rename = "admin", default, skip_serializing_if = "Option::is_none")]
     admin_user_dir: Option<PathBuf>,
     /// The directory with the certificates, as for `--tls-dir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tls: Option<PathBuf>,
-    /// The directory with a second authority, while the servers move from one to the other.
+    /// The directory with a second CA, while the servers switch from one CA to the other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     extra_ca: Option<PathBuf>,
-    /// All servers have a certificate of one of these authorities.
+    /// Whether every server has a certificate from one of these CAs, so that it can be verified.
     #[serde(rename = "checks")]
     verifies_servers: bool,
 }
 
 impl LocalClusterCredentialPaths {
-    pub(crate) fn new(cluster_directory: &Path, name: &str, now: &SecuritySettings) -> Self {
-        let of = |secret: String| secret_dir(cluster_directory, &secret);
-        let internal_user_dir = now
+    pub(crate) fn new(cluster_directory: &Path, name: &str, settings: &SecuritySettings) -> Self {
+        let dir_of = |secret: String| secret_dir(cluster_directory, &secret);
+        let internal_user_dir = settings
             .authentication
-            .map(|_| of(names::internal_secret(name, now.signs.with)));
+            .map(|_| dir_of(names::internal_secret(name, settings.signs.with)));
         Self {
             internal_user_dir,
-            admin_user_dir: now.authentication.map(|_| of(names::admin_secret(name))),
-            tls: now.tls.as_ref().map(|tls| of(tls.secret.clone())),
-            extra_ca: now
+            admin_user_dir: settings
+                .authentication
+                .map(|_| dir_of(names::admin_secret(name))),
+            tls: settings.tls.as_ref().map(|tls| dir_of(tls.secret.clone())),
+            extra_ca: settings
                 .tls
                 .as_ref()
                 .and_then(|tls| tls.extra_ca.clone())
-                .map(of),
-            verifies_servers: now.tls.as_ref().is_some_and(|tls| tls.checks),
+                .map(dir_of),
+            verifies_servers: settings.tls.as_ref().is_some_and(|tls| tls.checks),
         }
     }
 
+    /// Whether the cluster has neither users nor TLS.
     pub(crate) fn is_open(&self) -> bool {
         self.internal_user_dir.is_none() && self.tls.is_none()
     }
 
-    /// Name of the first user, and the file with the password.
+    /// The name of the initial administrator, and the file with the password.
     pub(crate) fn initial_user(&self) -> Option<(String, PathBuf)> {
         let directory = self.admin_user_dir.as_ref()?;
         let name = std::fs::read_to_string(directory.join(security::USERNAME)).ok()?;
         Some((name, directory.join(security::PASSWORD)))
     }
 
-    /// The file with the certificate that signs those of the servers.
+    /// The file with the CA certificate that signs the servers' certificates.
     pub(crate) fn ca_path(&self) -> Option<PathBuf> {
         Some(self.tls.as_ref()?.join(security::CA_CERTIFICATE))
     }
 
-    /// Adds what `config` does not have.
+    /// Adds the cluster's credentials and TLS context to `config`, unless it has its own.
     pub(crate) fn complete(&self, config: &mut ClientConfig) -> Result<()> {
         let read = |directory: &Path, key: &str| {
             let path = directory.join(key);
             std::fs::read_to_string(&path)
                 .with_context(|| format!("cannot read {}", path.display()))
         };
+
         if let (None, Some(directory)) = (&config.credentials, &self.internal_user_dir) {
             config.credentials = Some(
                 Credentials {
@@ -349,8 +403,9 @@ impl LocalClusterCredentialPaths {
                 .into(),
             );
         }
+
         if let (None, Some(directory)) = (&config.tls, &self.tls) {
-            let trust = self.verifies_servers.then(|| {
+            let trusted_cas = self.verifies_servers.then(|| {
                 std::iter::once(directory)
                     .chain(&self.extra_ca)
                     .map(|directory| Ok(read(directory, security::CA_CERTIFICATE)? + "\n"))
@@ -359,7 +414,7 @@ impl LocalClusterCredentialPaths {
             config.tls = Some(TlsContext::from_pem(&ClientTlsPemBundle {
                 certificate: read(directory, security::CERTIFICATE)?,
                 key: read(directory, security::PRIVATE_KEY)?,
-                ca_certificate: trust.transpose()?,
+                ca_certificate: trusted_cas.transpose()?,
             })?);
         }
         Ok(())

@@ -29,18 +29,20 @@ impl StoreLocationArgs {
             return Ok((self.store.clone().unwrap_or_default(), None));
         };
         let properties = super::read_properties(config)?;
-        let commit_log = properties.get("storePathCommitLog");
-        let commit_log = commit_log.filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let commit_log = properties
+            .get("storePathCommitLog")
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from);
         Ok((super::store_root(&properties), commit_log))
     }
 }
 
-/// What the CommitLog of a stopped broker holds.
+/// The offset range of a stopped broker's CommitLog, and a checksum of its last record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CommitLogSummary {
     min_phy_offset: u64,
     max_phy_offset: u64,
-    /// Logs that have diverged differ in the store time of each record.
+    /// Detects logs that have diverged, because their records differ at least in the store time.
     last_record_crc: u32,
 }
 
@@ -83,6 +85,7 @@ impl CommitLogSummary {
             !log.is_dledger(),
             "the store of a dledger group cannot go to Apache's broker"
         );
+
         let (start, record) = log.last_record()?.unwrap_or_default();
         Ok(Self {
             min_phy_offset: log.min_phy_offset()?,
@@ -91,8 +94,8 @@ impl CommitLogSummary {
         })
     }
 
-    /// Fails unless all others end with the same record. Unless `accepts_loss`, none of them may
-    /// have older files.
+    /// Fails unless all other logs end with the same record as this one. Also fails if one of them
+    /// has older files, unless `accepts_loss` is set.
     pub(super) fn check_may_lead(self, others: &[Self], accepts_loss: bool) -> Result<()> {
         for other in others {
             let difference = match other.max_phy_offset.cmp(&self.max_phy_offset) {
@@ -105,15 +108,18 @@ impl CommitLogSummary {
                 "this store must not become the master: the log {other} {difference} this one, {self}. Start the group again, wait until it is in sync, and stop its master before its slaves"
             );
         }
-        let older = others
+
+        let older_log = others
             .iter()
             .find(|other| other.min_phy_offset < self.min_phy_offset);
-        match older.filter(|_| !accepts_loss) {
-            Some(other) => bail!(
-                "the log {other} has older messages than this one, {self}, which lacks files. If all of them are consumed and none waits for its time or its transaction, add --accept-loss"
-            ),
-            None => Ok(()),
+        if let Some(other) = older_log
+            && !accepts_loss
+        {
+            bail!(
+                "the log {other} has older messages than this one, {self}, which lacks files. If all of them are consumed and none is a pending delayed or transactional message, add --accept-loss"
+            );
         }
+        Ok(())
     }
 }
 

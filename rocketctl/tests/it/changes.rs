@@ -17,7 +17,8 @@ use tokio::runtime::Runtime;
 
 use super::*;
 
-/// Servers in this process. Command lines name the two masters `$A` and `$B`.
+/// A cluster of two masters that runs in this process. In command lines, `$A` and `$B` stand for
+/// the masters' addresses.
 struct TwoBrokers {
     servers: TestCluster,
     second: Arc<Broker>,
@@ -67,7 +68,7 @@ impl TwoBrokers {
         self.with_args(line, |args| self.fixture.ok(args))
     }
 
-    /// Expects the exit code 1 and this part of the error.
+    /// Runs a command that must exit with code 1 and an error that contains `reason`.
     fn fails(&self, line: &str, reason: &str) {
         let error = self.with_args(line, |args| self.fixture.fails(1, args));
         assert!(error.contains(reason), "{line}: {error}");
@@ -78,7 +79,8 @@ impl TwoBrokers {
         self.addresses().map(|address| read(address).unwrap())
     }
 
-    /// Read queues, write queues and permission on each broker.
+    /// Returns the topic's number of read queues, number of write queues and permission on each
+    /// broker.
     fn shapes(&self, name: &str) -> [[i32; 3]; 2] {
         let topics = self.topics(name).map(Option::unwrap);
         topics.map(|t| [t.read_queue_nums, t.write_queue_nums, t.perm])
@@ -162,7 +164,7 @@ fn topic_create_keeps_what_is_not_given_on_each_broker() {
     assert_eq!(c.shapes("new"), [[8, 8, 2]; 2]);
     c.ok("topic create wide --write-queues 12");
     assert_eq!(c.shapes("wide"), [[12, 12, 6]; 2]);
-    // A broker that lacks the topic gets it as the other one has it.
+    // A broker that lacks the topic gets it with the settings of the other broker.
     c.ok("mqadmin updateTopic -b $B -t half -r 3 -w 3 -a +message.type=DELAY");
     let printed = c.ok("topic create half --perm rw");
     assert!(printed.contains(&c.addresses()[1]), "{printed}");
@@ -239,7 +241,7 @@ fn the_forms_of_the_console_change_only_what_is_filled_in() {
         assert_eq!(c.shapes("orders"), shapes, "{form}: {page}");
     }
 
-    // The console's list of topics is older than this one.
+    // The topic is created after the console has cached its list of topics.
     request("GET /topics", "");
     c.ok("topic create late -q 16");
     let page = post("/topics", "name=late&queues=8&perm=rw");
@@ -307,7 +309,7 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
         assert_eq!(state(), before, "{line}");
         c.ok(&format!("{line} --yes"));
         assert_ne!(state(), before, "{line}");
-        // Nothing more is hidden by the same command.
+        // Repeating the command hides no further messages, so it needs no `--yes`.
         c.ok(line);
         c.runtime.block_on(eventually("the route", async || {
             let route = c.admin().require_route("orders").await.unwrap();
@@ -333,8 +335,8 @@ fn without_a_terminal_hiding_needs_yes_and_deleting_does_not() {
     assert_eq!(c.topics("orders"), [None, None]);
 }
 
-/// Runs a command with a terminal on which this was typed. Returns its exit code, and whether it
-/// has asked.
+/// Runs a command on a pseudo-terminal with the input `typed`. Returns the exit code, and whether
+/// the command asked for confirmation.
 #[cfg(target_os = "linux")]
 fn on_terminal(f: &LocalClusterFixture, args: &[&str], typed: &str) -> (Option<i32>, bool) {
     // The master side of a pseudo-terminal is a terminal, too, and reads the echo of its input.
@@ -443,7 +445,7 @@ fn a_command_for_something_that_does_not_exist_fails() {
     c.runtime.block_on(eventually("the route", async || {
         c.admin().topic_route("closed").await.unwrap().is_some()
     }));
-    c.fails("consume -t closed --from-first", "no queue");
+    c.fails("consume -t closed --from-first", "no readable queue");
 }
 
 #[test]
@@ -469,7 +471,7 @@ fn a_command_fails_if_one_broker_does_not_answer() {
     }
     assert_eq!(c.shapes("orders"), [[2, 2, 6]; 2]);
 
-    // The broker leaves the route before its queue was read.
+    // The broker disappears from the route before its queue has been read.
     let consume = "consume -t orders --from-first";
     let mut consume = c.with_args(consume, |args| c.fixture.command(args));
     let mut consumer = consume.stderr(Stdio::piped()).spawn().unwrap();
@@ -530,14 +532,15 @@ fn a_send_that_is_not_acknowledged_fails_and_is_not_repeated() {
     }
     assert_eq!(c.ok("consume -t orders --from-first").lines().count(), 12);
 
-    // The reader of the output has gone, as after `| head -1`.
+    // The output pipe is already closed, as after `| head -1`.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut send = c.with_args("send -t orders -m x -c 4", |args| c.fixture.command(args));
     let error = text(&send.stdout(writer).output().unwrap().stderr);
     assert!(error.contains("2 of 4 messages"), "{error}");
 
-    // The copy of a dead letter goes to the queue with the number of its offset.
+    // A dead letter is resent to the queue that its offset selects, so half of them reach the
+    // failing broker.
     let letters = "send -t %DLQ%billing -m x -c 16 -p RETRY_TOPIC=orders";
     c.fails(letters, "SLAVE_NOT_AVAILABLE");
     c.fails("dead-letter resend billing --all --to-topic", "8 of 16");

@@ -107,7 +107,8 @@ fn messages_are_delayed_or_kept_in_one_queue() {
     let stored = c.ok("consume -t orders --from-first -o json");
     assert_eq!(stored.matches(r#""__SHARDINGKEY":"order-17""#).count(), 8);
 
-    // Where gRPC clients have these groups. The hash of remoting clients gives other queues.
+    // Message groups go to the queues that gRPC clients choose. The hash of remoting clients would
+    // give other queues.
     c.ok("mqadmin updateTopic -c demo -t placed -r 4 -w 4 -a +order.placement=cluster");
     c.wait_for_route("placed");
     for (key, broker, queue) in [("group-1", "broker-1", 3), ("order-1", "broker-0", 3)] {
@@ -283,7 +284,7 @@ fn lite_topics_come_from_objects_and_mqadmin_shows_them() {
         "broker-0 60 0 0 [agents] broker-1 60 0 0 [agents]",
     );
 
-    // By their hashes, these are in the first and in the last of the four queues.
+    // By their hashes, these lite topics are in the first and the last of the four queues.
     for (name, count, broker) in [("s2", 2, "broker-0"), ("s1", 3, "broker-1")] {
         let info = format!("mqadmin getLiteTopicInfo -p chat -l {name}");
         eventually_blocking("one owner", || {

@@ -53,7 +53,8 @@ fn secret_value(f: &LocalClusterFixture, secret: &str, key: &str) -> String {
     fs::read_to_string(f.data().join("default/demo/secrets").join(secret).join(key)).unwrap()
 }
 
-/// The local directory of a volume. One of a Secret has only the keys that the pod selects.
+/// Returns the local directory that stands in for a volume. A Secret volume contains only the keys
+/// that the pod selects.
 fn mount(f: &LocalClusterFixture, pod: &PodSpec, name: &str) -> PathBuf {
     let volume = pod.volumes.iter().flatten().find(|v| v.name == name);
     let Some(secret) = volume.and_then(|volume| volume.secret.as_ref()) else {
@@ -183,7 +184,7 @@ fn back_up(f: &LocalClusterFixture, pod: &PodSpec) -> ContainerProcess {
     sidecar
 }
 
-/// Fills an empty volume with the init container, and returns the messages that it has then.
+/// Restores an empty volume with the init container, and returns the restored messages.
 fn restore(f: &LocalClusterFixture, spec: &Value) -> Vec<String> {
     let pod = broker_pod(spec);
     fs::remove_dir_all(mount(f, &pod, "data")).unwrap();

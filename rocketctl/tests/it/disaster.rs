@@ -1,4 +1,5 @@
-//! One file for the first day and after a disaster, restore drills, and changing access to S3.
+//! Disaster recovery with the manifest that first created the cluster, restore drills, and changes
+//! of the S3 credentials.
 
 use std::fs;
 
@@ -47,8 +48,8 @@ fn disaster(f: &LocalClusterFixture) {
     fs::remove_dir_all(f.data().join("default")).unwrap();
 }
 
-/// Starts the cluster without waiting for it, and waits for this reason why its first broker does
-/// not start.
+/// Starts the cluster without waiting for readiness, and waits until its first broker refuses to
+/// start with this reason.
 fn expect_refusal(f: &LocalClusterFixture, spec: &Value, reason: &str) {
     let file = f.file(&spec.to_string());
     f.run(&["up", "-d", "-f", file.to_str().unwrap(), "--timeout", "1"]);
@@ -153,8 +154,9 @@ fn a_group_with_failover_is_restored_only_if_no_member_has_data() {
     restore_only_if_no_member_has_data(failover);
 }
 
-/// Waits until the backup of each member of the first group passes a drill with so many messages.
-/// A send does not wait for all members, and each saves only what it knows to be committed.
+/// Waits until the backup of each member of the first group passes a restore drill with this many
+/// messages. A send does not wait for all members, and each member backs up only what it knows to
+/// be committed.
 fn await_backups(f: &LocalClusterFixture, messages: usize) {
     let scratch = f.directory.path().to_str().unwrap();
     let members = fs::read_dir(f.data().join("default/demo")).unwrap();
@@ -275,7 +277,8 @@ fn a_damaged_object_fails_the_drill() {
     assert_eq!(f.bodies("orders").len(), 12);
 }
 
-/// The server refuses every request; the test looks at who gets as far as sending one.
+/// The S3 server rejects every request. The test only checks whether the sidecar trusts the server
+/// enough to send one, and with which keys.
 #[tokio::test]
 async fn a_running_sidecar_takes_a_private_ca_and_new_keys() {
     let f = LocalClusterFixture::new();
@@ -292,7 +295,7 @@ async fn a_running_sidecar_takes_a_private_ca_and_new_keys() {
     let tls = TlsAcceptor::from(std::sync::Arc::new(config));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
 
-    // The next request; `None` if the client does not trust the server.
+    // Returns the next request, or `None` if the client does not trust the server.
     let next_request = async || {
         let (stream, _) = listener.accept().await.unwrap();
         let mut stream = tls.accept(stream).await.ok()?;

@@ -1,4 +1,4 @@
-//! What a new user does first: the README from top to bottom, and the steps beside it.
+//! Tests of what a new user does first: the README from top to bottom, and related first steps.
 
 use std::process::Child;
 
@@ -15,7 +15,7 @@ fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-/// The output with single spaces between its words.
+/// Returns the output with its whitespace collapsed to single spaces.
 fn cells(output: &str) -> String {
     Vec::from_iter(output.split_whitespace()).join(" ")
 }
@@ -30,7 +30,7 @@ fn code_blocks<'a>(text: &'a str, language: &str) -> impl Iterator<Item = &'a st
     blocks.filter_map(move |block| block.strip_prefix(language))
 }
 
-/// A line of the docs, in the root of the repository.
+/// Returns a command that runs a shell line from the docs in the root of the repository.
 fn shell(f: &LocalClusterFixture, line: &str) -> Command {
     let program = Path::new(env!("CARGO_BIN_EXE_rocketctl"));
     let path = format!("{}:/usr/bin:/bin", program.parent().unwrap().display());
@@ -90,7 +90,7 @@ fn the_commands_of_the_readme_work_in_their_order() {
     assert_has(&output, "is the leader of broker-0 in term");
     assert_has(&f.ok(&["status"]), "no local cluster");
 
-    // The cluster at the top can follow any example.
+    // The manifest at the top of the README can be applied on top of any example.
     f.ok(&["up", "-d", "-f", &example("single-master")]);
     f.ok(&["down"]);
     let top = f.directory.path().join("top.yaml");
@@ -101,7 +101,7 @@ fn the_commands_of_the_readme_work_in_their_order() {
 #[test]
 fn the_first_message_page_shows_what_its_commands_print() {
     let page = include_str!("../../../docs/first-message.md");
-    // Addresses, ids and times differ, and so does the unit of a time.
+    // Ignore addresses, ids, and times with their units, which differ between runs.
     let shape = |line: &str| {
         let words = line
             .split_whitespace()
@@ -159,7 +159,7 @@ fn files_without_a_cluster_are_applied_to_the_one_that_runs() {
     eventually_blocking("more queues", || {
         cells(&f.ok(&words("topic list"))).contains("orders 12 rw")
     });
-    // The cluster's file alone does not delete the user.
+    // Applying only the cluster's manifest does not delete the user.
     f.ok(&["down"]);
     f.up(&cluster, &[]);
     assert_has(&f.ok(&words("user list")), "shop Normal");
@@ -189,7 +189,8 @@ fn a_broker_has_one_name_and_an_election_is_no_warning() {
         let shown = promote::succeeds(|| f.run(&words(line)));
         assert_has(&shown, &format!("{pod} is the leader of broker-0"));
     }
-    // Another data directory, as on another computer: the brokers tell their names.
+    // Use another data directory, as on another computer, where only the brokers themselves can
+    // report their names.
     let elsewhere = LocalClusterFixture::new();
     for line in [
         "cluster list",
@@ -270,8 +271,8 @@ fn a_broker_that_is_away_is_named_as_the_reason() {
 fn every_program_has_its_own_help() {
     let f = LocalClusterFixture::new();
     for (program, part) in [
-        ("mqnamesrv", "Routes topics"),
-        ("mqcontroller", "Elects the masters"),
+        ("mqnamesrv", "which brokers serve"),
+        ("mqcontroller", "elects the masters"),
         ("mqbroker", "--printConfigItem"),
         ("mqshutdown", "Usage: mqshutdown"),
         ("quota set", "--bytes-out"),

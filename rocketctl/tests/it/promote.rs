@@ -6,7 +6,8 @@ use serde_json::json;
 
 use super::*;
 
-/// Prints the file that is named after its arguments. A forwarded port stays open.
+/// A fake `kubectl` that prints the file named after its arguments. For `port-forward`, it keeps
+/// running.
 const KUBECTL: &str = r#"#!/bin/sh
 cat "$(dirname "$0")/$(echo "$*" | tr / _)" || exit 1
 [ "$1" != port-forward ] || exec sleep 600
@@ -76,7 +77,7 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
     command.env("KUBECTL", kubectl).output().unwrap()
 }
 
-/// Repeats a command until it succeeds: on a slow machine a member may be behind for a moment.
+/// Retries a command until it succeeds, because on a slow machine a member may lag for a moment.
 pub(super) fn succeeds(mut run: impl FnMut() -> Output) -> String {
     let mut shown = String::new();
     eventually_blocking("a command to succeed", || {

@@ -1,4 +1,4 @@
-//! Bad changes of a local cluster.
+//! Tests that a local cluster rolls back bad changes.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn a_setting_that_ends_the_start_is_rolled_back_and_a_good_one_passes_the_send_c
     };
     f.up(&file("ASYNC_FLUSH", ""), &[]);
     f.ok(&["topic", "create", "orders"]);
-    // Wrong keys are refused before anything restarts.
+    // Invalid keys are rejected before anything restarts.
     let bad = file("ASYNC_FLUSH", "{name: JAVA_OPT, value: '@options'}");
     let why = f.fails(1, &["up", "-d", "-f", bad.to_str().unwrap()]);
     assert!(
@@ -34,6 +34,7 @@ fn a_setting_that_ends_the_start_is_rolled_back_and_a_good_one_passes_the_send_c
     };
     let before = checks();
     f.up(&file("SYNC_FLUSH", ""), &[]);
-    // A check follows the restart only if the group has passed one before it.
+    // The send check runs twice, because a group is checked after a restart only if it passed a
+    // check before the restart.
     assert!(checks() >= before + 2);
 }

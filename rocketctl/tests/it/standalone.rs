@@ -1,5 +1,5 @@
-//! What tests of applications start: `rocketctl standalone`, and the commands that were written for
-//! upstream's image. TCP forwarders stand for published ports.
+//! Tests of the servers that application tests start: `rocketctl standalone`, and the commands that
+//! were written for upstream's image. TCP forwarders stand in for a container's published ports.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -68,7 +68,7 @@ fn publish(runtime: &Runtime, port: u16) -> FaultProxy {
     runtime.block_on(started).unwrap()
 }
 
-/// The whole response; empty if there is none.
+/// Sends an HTTP GET request. Returns the whole response, or an empty string if there is none.
 fn get(port: u16, path: &str) -> String {
     let mut response = String::new();
     let _ = TcpStream::connect(("127.0.0.1", port)).and_then(|mut stream| {
@@ -94,7 +94,7 @@ fn standalone(f: &LocalClusterFixture, ports: [u16; 4], options: &str) -> Server
     ServerProcess::start(command, broker, grpc)
 }
 
-/// A file of settings that `standalone` has written.
+/// Reads a settings file that `standalone` has written.
 fn saved(f: &LocalClusterFixture, file: &str) -> Value {
     let path = f.directory.path().join("data/store/config").join(file);
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
@@ -122,11 +122,11 @@ fn standalone_serves_through_ports_that_it_does_not_know_and_keeps_its_messages(
     let before = broker.connections();
     run(&f, &names, "send -t orders -m first");
     assert!(broker.connections() > before);
-    // So gRPC clients are told the address that they were given.
+    // With this setting, gRPC clients get routes with the address to which they connected.
     let config = run(&f, &names, "broker config -k useEndpointPortFromRequest");
     assert!(config.contains("true"), "{config}");
 
-    // Inside a container, the published port leads nowhere.
+    // The console must not use the published port, which is unreachable from inside a container.
     drop(broker);
     eventually_blocking("the console to read from the broker", || {
         get(console.address().port(), "/topics/payments").contains("FIFO")
@@ -182,8 +182,8 @@ fn standalone_ends_instead_of_being_ready_without_a_topic() {
     assert_eq!(server.lines.iter().next(), None);
 }
 
-/// The commands of upstream's quick start for 5.x, and then those of the usual container class for
-/// Testcontainers. `mqshutdown` is left out, because it would stop the brokers of other tests.
+/// Runs the commands of upstream's quick start for 5.x, and then those of the usual Testcontainers
+/// class. `mqshutdown` is left out, because it would stop the brokers of other tests.
 #[test]
 fn the_commands_for_upstreams_image_run() {
     let f = LocalClusterFixture::new();
@@ -238,7 +238,8 @@ fn outside_of_the_image_only_this_computer_reaches_standalone() {
     let ports = [(); 4].map(|()| free_port());
     let server = standalone(&f, ports, "-t orders");
     server.await_line("RocketCluster is ready");
-    // Linux has all of 127.0.0.0/8, so a port that is open on every address would answer here.
+    // On Linux all of 127.0.0.0/8 is loopback, so a port that is bound to every address would
+    // respond here.
     for port in ports.into_iter().filter(|_| cfg!(target_os = "linux")) {
         assert!(TcpStream::connect(("127.0.0.2", port)).is_err(), "{port}");
     }

@@ -52,7 +52,8 @@ fn tls_stays_enforced_while_the_secret_changes() {
     for secret in [Some("first"), Some("second"), None] {
         let file = manifest(&f, secret, &certificate());
         std::thread::scope(|scope| {
-            // It waits for each restarted broker, which is ready only if its peers accept it.
+            // `up` waits for each restarted broker, which becomes ready only if its peers accept
+            // its certificate.
             let change = scope.spawn(|| f.up(&file, &[]));
             while !change.is_finished() {
                 without_tls.fails(1, &["topic", "list", "-n", &name_servers]);

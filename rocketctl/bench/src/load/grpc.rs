@@ -28,16 +28,17 @@ use crate::load::{
 };
 use crate::process;
 
-/// Bytes that the broker may send before they are read. It is large, so that the broker never waits
-/// for the generator.
+/// The HTTP/2 flow-control window in bytes. It is large, so that the broker never waits for the
+/// generator.
 const WINDOW: u32 = 16 << 20;
-/// Length of the part in front of each message: whether it is compressed, and its length.
+/// The length of the prefix of each gRPC message, which holds a compression flag and the message's
+/// length.
 const PREFIX: usize = 5;
-/// Upstream's proxy refuses a receive that may not wait for some seconds.
+/// The long-polling timeout. Upstream's proxy rejects a receive with less than a few seconds.
 const POLL: Duration = Duration::from_secs(10);
 const INVISIBLE: Duration = Duration::from_mins(1);
 
-/// What all tasks share.
+/// The state that all workers share.
 struct SharedGrpcBenchState {
     stats: Mutex<LoadGeneratorStats>,
     stopped: AtomicBool,
@@ -52,14 +53,15 @@ enum GrpcBenchWorkloadKind {
     Receive { count: u32, acks_per_call: usize },
 }
 
-pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadReport> {
+pub(crate) fn run(load: &BenchWorkload, address: SocketAddr) -> Result<BenchLoadReport> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     if let Some(subscribers) = load.subscribers {
-        return runtime.block_on(pubsub::run(load, at, subscribers));
+        return runtime.block_on(pubsub::run(load, address, subscribers));
     }
-    let call = match load.kind {
+
+    let kind = match load.kind {
         BenchWorkloadKind::Send { body_size } => GrpcBenchWorkloadKind::Send { body_size },
         BenchWorkloadKind::Pop {
             count,
@@ -70,73 +72,97 @@ pub(crate) fn run(load: &BenchWorkload, at: SocketAddr) -> Result<BenchLoadRepor
         },
         _ => bail!("the clients for gRPC only send, or pop and acknowledge"),
     };
-    runtime.block_on(async {
-        let shared = Arc::new(SharedGrpcBenchState {
-            stats: Mutex::new(LoadGeneratorStats::new()?),
-            stopped: AtomicBool::new(false),
-            message_limit: load.message_limit,
-            limit_reached: Notify::new(),
-        });
-        // No client begins before all are connected: its messages would not be counted.
-        let mut workers = Vec::new();
-        for n in 0..load.connections {
-            let client = GrpcBenchClient::connect(at, n).await?;
-            let topics = std::slice::from_ref(&load.topic);
-            let settings = match call {
-                GrpcBenchWorkloadKind::Send { .. } => producer_settings(topics),
-                GrpcBenchWorkloadKind::Receive { .. } => {
-                    consumer_settings(client_type::SIMPLE_CONSUMER, &load.consumer_group, topics)
-                }
-            };
-            client.start(settings).await.context("the settings")?;
-            for slot in 0..load.in_flight_per_connection {
-                workers.push(GrpcBenchWorker {
-                    client: client.clone(),
-                    topic: load.topic.clone(),
-                    consumer_group: load.consumer_group.clone(),
-                    first_message_number: (n * load.in_flight_per_connection + slot) as u64,
-                    message_number_step: (load.connections * load.in_flight_per_connection) as u64,
-                });
-            }
-        }
-        let mut tasks: JoinSet<_> = workers
-            .into_iter()
-            .map(|worker| worker.run(call, Arc::clone(&shared)))
-            .collect();
-        tokio::time::sleep(load.warmup).await;
-        let own = std::process::id();
-        let own_cpu = process::cpu_seconds(own)?;
-        let broker_cpu = cpu_of(&load.broker_pids)?;
-        *shared.stats.lock() = LoadGeneratorStats::new()?;
-        let from = Instant::now();
-        let _ = tokio::time::timeout(load.duration, shared.limit_reached.notified()).await;
-        let elapsed = from.elapsed();
-        let own_cpu = process::cpu_seconds(own)? - own_cpu;
-        let broker_cpu = cpu_of(&load.broker_pids)?
-            .zip(broker_cpu)
-            .map(|(after, before)| after - before);
-        let tally = std::mem::replace(&mut *shared.stats.lock(), LoadGeneratorStats::new()?);
-        shared.stopped.store(true, Ordering::Relaxed);
-        let ended = async {
-            while let Some(ended) = tasks.join_next().await {
-                ended??;
-            }
-            Ok::<_, anyhow::Error>(())
-        };
-        // A poll may still wait.
-        if let Ok(ended) = tokio::time::timeout(DRAIN, ended).await {
-            ended?;
-        }
-        Ok(report(load, elapsed, own_cpu, broker_cpu, &tally))
-    })
+    runtime.block_on(measure(load, address, kind))
 }
 
-/// One request in flight.
+/// Connects all clients, and returns a worker for each request that they keep in flight.
+async fn connect_workers(
+    load: &BenchWorkload,
+    address: SocketAddr,
+    kind: GrpcBenchWorkloadKind,
+) -> Result<Vec<GrpcBenchWorker>> {
+    let topics = std::slice::from_ref(&load.topic);
+    let mut workers = Vec::new();
+    for index in 0..load.connections {
+        let client = GrpcBenchClient::connect(address, index).await?;
+        let settings = match kind {
+            GrpcBenchWorkloadKind::Send { .. } => producer_settings(topics),
+            GrpcBenchWorkloadKind::Receive { .. } => {
+                consumer_settings(client_type::SIMPLE_CONSUMER, &load.consumer_group, topics)
+            }
+        };
+        client.start(settings).await.context("the settings")?;
+
+        for slot in 0..load.in_flight_per_connection {
+            workers.push(GrpcBenchWorker {
+                client: client.clone(),
+                topic: load.topic.clone(),
+                consumer_group: load.consumer_group.clone(),
+                first_message_number: (index * load.in_flight_per_connection + slot) as u64,
+                message_number_step: (load.connections * load.in_flight_per_connection) as u64,
+            });
+        }
+    }
+    Ok(workers)
+}
+
+/// Runs the warm-up and the measurement, and then waits for the workers to stop.
+async fn measure(
+    load: &BenchWorkload,
+    address: SocketAddr,
+    kind: GrpcBenchWorkloadKind,
+) -> Result<BenchLoadReport> {
+    let shared = Arc::new(SharedGrpcBenchState {
+        stats: Mutex::new(LoadGeneratorStats::new()?),
+        stopped: AtomicBool::new(false),
+        message_limit: load.message_limit,
+        limit_reached: Notify::new(),
+    });
+
+    // No worker starts before all clients are connected: its messages would not be counted.
+    let mut tasks: JoinSet<_> = connect_workers(load, address, kind)
+        .await?
+        .into_iter()
+        .map(|worker| worker.run(kind, Arc::clone(&shared)))
+        .collect();
+    tokio::time::sleep(load.warmup).await;
+
+    // Measure until the time is over or the message limit is reached.
+    let client_pid = std::process::id();
+    let client_cpu_before = process::cpu_seconds(client_pid)?;
+    let broker_cpu_before = cpu_of(&load.broker_pids)?;
+    *shared.stats.lock() = LoadGeneratorStats::new()?;
+    let started_at = Instant::now();
+    let _ = tokio::time::timeout(load.duration, shared.limit_reached.notified()).await;
+
+    let elapsed = started_at.elapsed();
+    let client_cpu = process::cpu_seconds(client_pid)? - client_cpu_before;
+    let broker_cpu = cpu_of(&load.broker_pids)?
+        .zip(broker_cpu_before)
+        .map(|(after, before)| after - before);
+    let stats = std::mem::replace(&mut *shared.stats.lock(), LoadGeneratorStats::new()?);
+
+    // Stop the workers. A timeout is no error, because a long poll may still be waiting.
+    shared.stopped.store(true, Ordering::Relaxed);
+    let join_workers = async {
+        while let Some(worker_result) = tasks.join_next().await {
+            worker_result??;
+        }
+        Ok::<_, anyhow::Error>(())
+    };
+    if let Ok(result) = tokio::time::timeout(DRAIN, join_workers).await {
+        result?;
+    }
+
+    Ok(report(load, elapsed, client_cpu, broker_cpu, &stats))
+}
+
+/// A task that keeps one request in flight.
 struct GrpcBenchWorker {
     client: GrpcBenchClient,
     topic: String,
     consumer_group: String,
-    /// The numbers of its messages.
+    /// The number of the worker's first message. Further ones follow at `message_number_step`.
     first_message_number: u64,
     message_number_step: u64,
 }
@@ -144,21 +170,22 @@ struct GrpcBenchWorker {
 impl GrpcBenchWorker {
     async fn run(
         self,
-        call: GrpcBenchWorkloadKind,
+        kind: GrpcBenchWorkloadKind,
         shared: Arc<SharedGrpcBenchState>,
     ) -> Result<()> {
-        let body = match call {
+        let body = match kind {
             GrpcBenchWorkloadKind::Send { body_size } => Bytes::from(vec![b'x'; body_size]),
             GrpcBenchWorkloadKind::Receive { .. } => Bytes::new(),
         };
+
         let mut number = self.first_message_number;
         while !shared.stopped.load(Ordering::Relaxed) {
-            let began = Instant::now();
-            let done = match call {
+            let started_at = Instant::now();
+            let result = match kind {
                 GrpcBenchWorkloadKind::Send { .. } => {
                     let labels = ("TagA".to_owned(), Vec::new());
-                    let sent = self.client.send(&self.topic, number, labels, body.clone());
-                    sent.await.map(|()| 1)
+                    let send = self.client.send(&self.topic, number, labels, body.clone());
+                    send.await.map(|()| 1)
                 }
                 GrpcBenchWorkloadKind::Receive {
                     count,
@@ -166,15 +193,17 @@ impl GrpcBenchWorker {
                 } => self.receive(count, acks_per_call).await,
             };
             number += self.message_number_step;
+
             // Without its connection, a client would fail again and again without a pause.
-            if let Err(error) = &done
+            if let Err(error) = &result
                 && error.is::<h2::Error>()
             {
-                return done.map(|_| ());
+                return result.map(|_| ());
             }
-            let took = began.elapsed().as_micros() as u64;
+
+            let latency_micros = started_at.elapsed().as_micros() as u64;
             let mut stats = shared.stats.lock();
-            stats.add(done, took);
+            stats.add(result, latency_micros);
             if stats.has_reached(shared.message_limit) {
                 shared.limit_reached.notify_waiters();
             }
@@ -193,13 +222,16 @@ impl GrpcBenchWorker {
             .iter()
             .find_map(|response| response.status.as_ref())
         {
-            checked(Some(status))?;
+            ensure_ok(Some(status))?;
         }
-        let messages = responses.into_iter().filter_map(|one| one.message);
+
+        let messages = responses
+            .into_iter()
+            .filter_map(|response| response.message);
         let entries: Vec<AckMessageEntry> = messages.filter_map(ack_entry).collect();
         let calls = entries
             .chunks(acks_per_call)
-            .map(|some| self.client.acknowledge(group, topic, some));
+            .map(|chunk| self.client.acknowledge(group, topic, chunk));
         futures::future::try_join_all(calls).await?;
         Ok(entries.len() as u64)
     }
@@ -217,7 +249,7 @@ fn receive_request(group: &str, topic: &str, batch_size: i32) -> ReceiveMessageR
             }),
             ..MessageQueue::default()
         }),
-        filter_expression: Some(all()),
+        filter_expression: Some(match_all_filter()),
         batch_size,
         invisible_duration: Some(INVISIBLE.into()),
         long_polling_timeout: Some(POLL.into()),
@@ -248,7 +280,7 @@ fn producer_settings(topics: &[String]) -> Settings {
 fn consumer_settings(client_type: i32, group: &str, topics: &[String]) -> Settings {
     let entry = |topic: &String| SubscriptionEntry {
         topic: Some(Resource::named(topic)),
-        expression: Some(all()),
+        expression: Some(match_all_filter()),
     };
     Settings {
         client_type: Some(client_type),
@@ -262,15 +294,15 @@ fn consumer_settings(client_type: i32, group: &str, topics: &[String]) -> Settin
     }
 }
 
-fn all() -> FilterExpression {
+fn match_all_filter() -> FilterExpression {
     FilterExpression {
         kind: 1,
         expression: "*".into(),
     }
 }
 
-fn checked(status: Option<&Status>) -> Result<()> {
-    let status = status.context("an answer without a status")?;
+fn ensure_ok(status: Option<&Status>) -> Result<()> {
+    let status = status.context("a response without a status")?;
     ensure!(
         status.code == code::OK,
         "{}: {}",
@@ -288,10 +320,10 @@ struct GrpcBenchClient {
 }
 
 impl GrpcBenchClient {
-    async fn connect(at: SocketAddr, number: usize) -> Result<Self> {
-        let stream = TcpStream::connect(at)
+    async fn connect(address: SocketAddr, number: usize) -> Result<Self> {
+        let stream = TcpStream::connect(address)
             .await
-            .with_context(|| format!("connecting to {at}"))?;
+            .with_context(|| format!("connecting to {address}"))?;
         stream.set_nodelay(true)?;
         let (requests, connection) = h2::client::Builder::new()
             .initial_window_size(WINDOW)
@@ -305,7 +337,7 @@ impl GrpcBenchClient {
         })
     }
 
-    /// With the headers of Java's client.
+    /// Builds the HTTP request for a method, with the headers that Java's client sends.
     fn request(&self, method: &str) -> Result<http::Request<()>> {
         static CALLS: AtomicU64 = AtomicU64::new(0);
         let call = CALLS.fetch_add(1, Ordering::Relaxed);
@@ -327,33 +359,35 @@ impl GrpcBenchClient {
         Ok(request.body(())?)
     }
 
+    /// Calls a method with one request, and returns all its responses.
     async fn call<Q: prost::Message, A: prost::Message + Default>(
         &self,
         method: &str,
         message: &Q,
     ) -> Result<Vec<A>> {
         let mut requests = self.requests.clone().ready().await?;
-        let (response, mut sending) = requests.send_request(self.request(method)?, false)?;
-        sending.send_data(with_prefix(message)?, true)?;
+        let (response, mut request_stream) = requests.send_request(self.request(method)?, false)?;
+        request_stream.send_data(with_prefix(message)?, true)?;
+
         let response = response.await?;
-        let refused = failure_reason(response.headers());
+        let header_failure = failure_reason(response.headers());
         let mut body = response.into_body();
         let mut bytes = BytesMut::new();
         let mut responses = Vec::new();
-        while let Some(part) = body.data().await {
-            let part = part?;
-            body.flow_control().release_capacity(part.len())?;
-            bytes.extend_from_slice(&part);
+        while let Some(chunk) = body.data().await {
+            let chunk = chunk?;
+            body.flow_control().release_capacity(chunk.len())?;
+            bytes.extend_from_slice(&chunk);
             while let Some(response) = take(&mut bytes)? {
                 responses.push(response);
             }
         }
+
         let trailers = body.trailers().await?;
-        let refused = refused.or_else(|| failure_reason(trailers.as_ref()?));
-        match refused {
-            Some(refused) => bail!("{method}: {refused}"),
-            None => Ok(responses),
+        if let Some(reason) = header_failure.or_else(|| failure_reason(trailers.as_ref()?)) {
+            bail!("{method}: {reason}");
         }
+        Ok(responses)
     }
 
     async fn send(
@@ -377,11 +411,12 @@ impl GrpcBenchClient {
             body,
             ..Message::default()
         };
+
         let request = SendMessageRequest {
             messages: vec![message],
         };
         let responses: Vec<SendMessageResponse> = self.call("SendMessage", &request).await?;
-        checked(responses.first().and_then(|first| first.status.as_ref()))
+        ensure_ok(responses.first().and_then(|first| first.status.as_ref()))
     }
 
     async fn acknowledge(
@@ -396,31 +431,35 @@ impl GrpcBenchClient {
             entries: entries.to_vec(),
         };
         let responses: Vec<AckMessageResponse> = self.call("AckMessage", &request).await?;
-        checked(responses.first().and_then(|first| first.status.as_ref()))
+        ensure_ok(responses.first().and_then(|first| first.status.as_ref()))
     }
 
-    /// Reports the settings, and leaves the stream for commands open. Upstream's proxy wants this
-    /// before anything else.
+    /// Reports the client's settings, and leaves the telemetry stream open. Upstream's proxy
+    /// requires this before any other call.
     async fn start(&self, settings: Settings) -> Result<()> {
         let report = TelemetryCommand {
             settings: Some(settings),
             ..TelemetryCommand::default()
         };
         let mut requests = self.requests.clone().ready().await?;
-        let (response, mut sending) = requests.send_request(self.request("Telemetry")?, false)?;
-        sending.send_data(with_prefix(&report)?, false)?;
+        let (response, mut request_stream) =
+            requests.send_request(self.request("Telemetry")?, false)?;
+        request_stream.send_data(with_prefix(&report)?, false)?;
+
         let response = response.await?;
-        if let Some(refused) = failure_reason(response.headers()) {
-            bail!("{refused}");
+        if let Some(reason) = failure_reason(response.headers()) {
+            bail!("{reason}");
         }
         let mut body = response.into_body();
-        let first = body.data().await.context("no answer")??;
-        body.flow_control().release_capacity(first.len())?;
+        let first_chunk = body.data().await.context("no answer")??;
+        body.flow_control().release_capacity(first_chunk.len())?;
+
+        // Keep both directions of the stream open, and discard the broker's commands.
         tokio::spawn(async move {
-            while let Some(Ok(part)) = body.data().await {
-                let _ = body.flow_control().release_capacity(part.len());
+            while let Some(Ok(chunk)) = body.data().await {
+                let _ = body.flow_control().release_capacity(chunk.len());
             }
-            drop(sending);
+            drop(request_stream);
         });
         Ok(())
     }
@@ -445,12 +484,12 @@ fn with_prefix(message: &impl prost::Message) -> Result<Bytes> {
     Ok(bytes.freeze())
 }
 
-/// Takes one message off the beginning, if it is complete.
+/// Removes and decodes the first message in `bytes`, if it is complete.
 fn take<A: prost::Message + Default>(bytes: &mut BytesMut) -> Result<Option<A>> {
     let Some([compressed, length @ ..]) = bytes.first_chunk::<PREFIX>() else {
         return Ok(None);
     };
-    ensure!(*compressed == 0, "the answer is compressed");
+    ensure!(*compressed == 0, "the response is compressed");
     let length = u32::from_be_bytes(*length) as usize;
     if bytes.len() < PREFIX + length {
         return Ok(None);

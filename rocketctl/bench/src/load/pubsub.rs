@@ -35,14 +35,15 @@ impl BenchSubscribers {
         Vec::from_iter((0..self.topics).map(|number| format!("{}{number}", load.topic)))
     }
 
-    /// The names of its consumer groups.
+    /// The names of the consumer groups of this load.
     pub fn group_names(&self, load: &BenchWorkload) -> Vec<String> {
         let prefix = &load.consumer_group;
         Vec::from_iter((0..self.consumer_groups).map(|number| format!("{prefix}{number}")))
     }
 }
 
-/// Commit the offset, wait for messages, and use the subscription of the request.
+/// The flags of every pull: commit the offset, wait for messages, and use the subscription in the
+/// request.
 const PULL_FLAGS: u32 = 7;
 const LONG_POLL_MS: u32 = 15_000;
 /// Where the body of a record with IPv4 hosts begins.
@@ -75,7 +76,7 @@ impl PubSubMessage {
 
 /// The sends and deliveries of a load, over either protocol.
 pub(super) struct PubSubStats {
-    /// Tells its messages from those that an earlier load has left behind.
+    /// Distinguishes the messages of this load from those that an earlier load has left behind.
     run_id: [u8; 8],
     consumer_groups: i64,
     sends: LoadGeneratorStats,
@@ -86,13 +87,21 @@ pub(super) struct PubSubStats {
     undelivered: i64,
 }
 
-/// The time and the CPU seconds of generator and brokers when a measurement began.
-pub(super) struct MeasurementStart(Instant, f64, Option<f64>);
+/// The time at which a measurement began, and the CPU seconds that had been used until then.
+pub(super) struct MeasurementStart {
+    time: Instant,
+    client_cpu: f64,
+    broker_cpu: Option<f64>,
+}
 
 impl MeasurementStart {
     fn now(load: &BenchWorkload) -> Result<Self> {
-        let own = process::cpu_seconds(std::process::id())?;
-        Ok(Self(Instant::now(), own, cpu_of(&load.broker_pids)?))
+        let client_cpu = process::cpu_seconds(std::process::id())?;
+        Ok(Self {
+            time: Instant::now(),
+            client_cpu,
+            broker_cpu: cpu_of(&load.broker_pids)?,
+        })
     }
 }
 
@@ -124,7 +133,7 @@ impl PubSubStats {
             .saturating_record(late.max(1));
     }
 
-    /// A send has its response.
+    /// Records the response to a send.
     pub(super) fn acknowledged(&mut self, latency: Duration, result: Result<()>) {
         self.unanswered -= 1;
         if result.is_err() {
@@ -134,7 +143,7 @@ impl PubSubStats {
             .add(result.map(|()| 1), latency.as_micros() as u64);
     }
 
-    /// Another request has its response.
+    /// Records the response to a request other than a send or a poll.
     pub(super) fn answered(&mut self, result: Result<()>) {
         self.unanswered -= 1;
         if let Err(error) = result {
@@ -142,15 +151,16 @@ impl PubSubStats {
         }
     }
 
-    /// A [`Self::timed_body`] has arrived at this time since the start of the load.
-    pub(super) fn delivered(&mut self, at: Duration, body: &[u8]) {
+    /// Records the delivery of a [`Self::timed_body`]. `elapsed` is the time since the start of the
+    /// load.
+    pub(super) fn delivered(&mut self, elapsed: Duration, body: &[u8]) {
         let Some(due) = body
             .strip_prefix(&self.run_id)
             .and_then(<[u8]>::first_chunk)
         else {
             return;
         };
-        let micros = (at.as_micros() as u64).saturating_sub(u64::from_be_bytes(*due));
+        let micros = (elapsed.as_micros() as u64).saturating_sub(u64::from_be_bytes(*due));
         self.deliveries.add(Ok(1), micros);
         self.undelivered -= 1;
     }
@@ -159,7 +169,7 @@ impl PubSubStats {
         self.unanswered == 0 && self.undelivered == 0
     }
 
-    /// Ends the warm-up. Its failures still count.
+    /// Ends the warm-up and starts the measurement. Failures during the warm-up are kept.
     pub(super) fn begin(&mut self, load: &BenchWorkload) -> Result<MeasurementStart> {
         self.sends = LoadGeneratorStats {
             failures: self.sends.failures,
@@ -173,25 +183,30 @@ impl PubSubStats {
     pub(super) fn report(
         &self,
         load: &BenchWorkload,
-        MeasurementStart(from, own_before, before): MeasurementStart,
+        start: MeasurementStart,
     ) -> Result<BenchLoadReport> {
-        let MeasurementStart(until, own_after, after) = MeasurementStart::now(load)?;
-        let broker_cpu = after.zip(before).map(|(after, before)| after - before);
+        let end = MeasurementStart::now(load)?;
+        let broker_cpu = end
+            .broker_cpu
+            .zip(start.broker_cpu)
+            .map(|(after, before)| after - before);
+
         let ms = |quantile| self.deliveries.latency.value_at_quantile(quantile) as f64 / 1000.0;
         Ok(BenchLoadReport {
             delivery_p50_ms: Some(ms(0.5)),
             delivery_p99_ms: Some(ms(0.99)),
             ..report(
                 load,
-                until - from,
-                own_after - own_before,
+                end.time - start.time,
+                end.client_cpu - start.client_cpu,
                 broker_cpu,
                 &self.sends,
             )
         })
     }
 
-    /// Completes a report when nothing more is waited for. What is still missing is a failure.
+    /// Adds the final failures to a report. Responses and deliveries that are still missing count
+    /// as one failure.
     pub(super) fn with_failures(&mut self, report: BenchLoadReport) -> BenchLoadReport {
         if !self.is_idle() {
             let responses = self.unanswered;
@@ -211,7 +226,8 @@ struct Subscription {
     consumer_group: u32,
     topic: usize,
     queue: u32,
-    /// `None` until the broker has told the end of the queue.
+    /// The offset of the next pull. It is `None` until the broker has reported the end of the
+    /// queue.
     offset: Option<i64>,
 }
 
@@ -219,12 +235,12 @@ struct PubSubGenerator<'a> {
     load: &'a BenchWorkload,
     topics: Vec<String>,
     epoll: OwnedFd,
-    /// Those of producers, then those of consumers.
+    /// The producers' connections, followed by the consumers' connections.
     connections: Vec<BufferedConnection>,
     subscriptions: Vec<Subscription>,
     body_size: usize,
     began: Instant,
-    /// Set if there is a rate.
+    /// The schedule of sends, if the load has a fixed rate.
     schedule: Option<SendSchedule>,
     sent: u32,
     /// When each send without a response was due, by its number.
@@ -234,8 +250,9 @@ struct PubSubGenerator<'a> {
 
 pub(super) fn run(load: &BenchWorkload, subscribers: BenchSubscribers) -> Result<BenchLoadReport> {
     let mut generator = PubSubGenerator::subscribe(load, subscribers)?;
-    let timer;
-    (generator.schedule, timer) = pace(&generator.epoll, load)?.unzip();
+    let (schedule, timer) = pace(&generator.epoll, load)?.unzip();
+    generator.schedule = schedule;
+
     generator.run_for(load.warmup, None, timer.as_ref())?;
     let start = generator.stats.begin(load)?;
     generator.run_for(load.duration, load.message_limit, timer.as_ref())?;
@@ -268,11 +285,15 @@ impl<'a> PubSubGenerator<'a> {
             in_flight: HashMap::new(),
             stats: PubSubStats::new(subscribers)?,
         };
+
         for index in 0..load.connections + subscribers.connections {
             let connection =
                 BufferedConnection::connect(load.broker, None, &generator.epoll, index)?;
             generator.connections.push(connection);
         }
+
+        // Ask for the end of every queue. The slot number of a request is the index of its
+        // subscription.
         for (topic, name) in generator.topics.iter().enumerate() {
             for queue in 0..load.queues {
                 for consumer_group in 0..subscribers.consumer_groups {
@@ -293,21 +314,24 @@ impl<'a> PubSubGenerator<'a> {
         for index in 0..generator.connections.len() {
             generator.flush(index)?;
         }
-        let end = Instant::now() + DRAIN;
+
+        // Wait for the offsets. Handling each response sends the subscription's first pull.
+        let deadline = Instant::now() + DRAIN;
         while generator
             .subscriptions
             .iter()
-            .any(|own| own.offset.is_none())
+            .any(|subscription| subscription.offset.is_none())
         {
             ensure!(
-                Instant::now() < end,
-                "the broker does not tell the ends of all queues"
+                Instant::now() < deadline,
+                "the broker did not report the end offsets of all queues"
             );
             generator.poll(DRAIN, None)?;
         }
         Ok(generator)
     }
 
+    /// Sends and receives for `time`, or until the message limit is reached.
     fn run_for(
         &mut self,
         time: Duration,
@@ -316,11 +340,13 @@ impl<'a> PubSubGenerator<'a> {
     ) -> Result<()> {
         let end = Instant::now() + time;
         let max_in_flight = self.load.connections * self.load.in_flight_per_connection;
+
         loop {
             let now = Instant::now();
             if now >= end || self.stats.sends.has_reached(message_limit) {
                 return Ok(());
             }
+
             while self.in_flight.len() < max_in_flight {
                 let due = match &mut self.schedule {
                     Some(schedule) => schedule.next_due(now).map(|(_, due)| due),
@@ -329,6 +355,7 @@ impl<'a> PubSubGenerator<'a> {
                 let Some(due) = due else { break };
                 self.send(due)?;
             }
+
             self.poll(end - now, timer)?;
         }
     }
@@ -342,12 +369,14 @@ impl<'a> PubSubGenerator<'a> {
             key,
             tag,
         } = PubSubMessage::new(number, self.topics.len(), self.load.queues);
+
         let topic = &self.topics[topic];
         let born = unix_ms();
         let fields = format_args!(
             r#""a":"bench","b":"{topic}","c":"TBW102","d":"4","e":"{queue}","f":"0","g":"{born}","h":"0","i":"KEYS\u0001order-{key}\u0002UNIQ_KEY\u00017F000001{born:016X}{number:08X}\u0002WAIT\u0001true\u0002TAGS\u0001t{tag}","j":"0","k":"false","m":"false""#
         );
         let body = self.stats.timed_body(self.body_size, due - self.began);
+
         let index = number as usize % self.load.connections;
         let out = &mut self.connections[index].output;
         write_request(out, SEND_MESSAGE_V2, number, fields, &body);
@@ -376,19 +405,21 @@ impl<'a> PubSubGenerator<'a> {
         let connection = &mut self.connections[index];
         connection.read()?;
         let input = std::mem::take(&mut connection.input);
-        let end = connection.input_len;
+        let input_len = connection.input_len;
+
         let now = Instant::now();
-        let mut at = 0;
-        while let Some((response, used)) = BenchResponseView::take(&input[at..end])? {
-            at += used;
+        let mut consumed = 0;
+        while let Some((response, length)) = BenchResponseView::take(&input[consumed..input_len])? {
+            consumed += length;
             if index < self.load.connections {
                 self.acknowledged(&response, now)?;
             } else {
                 self.pulled(index, &response, now)?;
             }
         }
+
         self.connections[index].input = input;
-        self.connections[index].consume(at);
+        self.connections[index].consume(consumed);
         self.flush(index)
     }
 
@@ -415,24 +446,32 @@ impl<'a> PubSubGenerator<'a> {
             "a consumer got {}",
             response.remark()
         );
+
         for record in response.each_record() {
             let body = record.get(BODY_POSITION..).unwrap_or_default();
             self.stats.delivered(now - self.began, body);
         }
+
         let opaque = response.request_slot_index;
-        let own = self
+        let subscription = self
             .subscriptions
             .get_mut(opaque as usize)
             .context("a response without a pull")?;
-        let field = own.offset.map_or("offset", |_| "nextBeginOffset");
+        // A subscription's first response is that to GET_MAX_OFFSET.
+        let field = if subscription.offset.is_some() {
+            "nextBeginOffset"
+        } else {
+            "offset"
+        };
         let offset = response
             .field(field)
             .with_context(|| format!("no {field} in {}", response.remark()))?;
-        own.offset = Some(offset);
-        let topic = &self.topics[own.topic];
-        let queue = own.queue;
+        subscription.offset = Some(offset);
+
+        let topic = &self.topics[subscription.topic];
+        let queue = subscription.queue;
         let prefix = &self.load.consumer_group;
-        let group = own.consumer_group;
+        let group = subscription.consumer_group;
         let fields = format_args!(
             r#""consumerGroup":"{prefix}{group}","topic":"{topic}","queueId":"{queue}","queueOffset":"{offset}","maxMsgNums":"32","sysFlag":"{PULL_FLAGS}","commitOffset":"{offset}","suspendTimeoutMillis":"{LONG_POLL_MS}","subscription":"*","subVersion":"0","expressionType":"TAG""#
         );

@@ -1,5 +1,5 @@
-//! Users with their permissions, and quotas. Each broker group has its own, so a row names the
-//! brokers that have it, and what differs between brokers gets a row for each form.
+//! Users with their permissions, and quotas. Each broker group stores its own, so a row names the
+//! brokers to which it applies. Settings that differ between brokers get one row for each variant.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,8 @@ pub(crate) struct AccessPage<T> {
     pub(crate) rows: Vec<T>,
     /// The number of broker groups.
     pub(crate) broker_count: usize,
-    /// Brokers that serve everybody, so that users and their quotas have no effect there.
+    /// The brokers that do not authenticate clients, so that users and their quotas have no effect
+    /// there.
     pub(crate) without_authentication: Vec<String>,
     #[serde(flatten)]
     pub(crate) missing: UnresponsiveBrokers,
@@ -35,7 +36,7 @@ pub(crate) struct UserRow {
     brokers: Vec<String>,
 }
 
-/// `tables`: the users of each broker, with its name.
+/// The rows of the users with these names. `tables` has the name and the users of each broker.
 pub(crate) fn user_rows(
     names: &[String],
     tables: &[(&String, &BTreeMap<String, UserSettings>)],
@@ -46,6 +47,7 @@ pub(crate) fn user_rows(
             let Some(settings) = table.get(name) else {
                 continue;
             };
+
             let is_same = |row: &&mut UserRow| row.name == *name && row.settings == *settings;
             match rows.iter_mut().find(is_same) {
                 Some(row) => row.brokers.push((*broker).clone()),
@@ -63,7 +65,8 @@ pub(crate) fn user_rows(
 /// The quotas of one broker.
 pub(crate) struct BrokerQuotas<'a> {
     pub(crate) broker: &'a str,
-    /// `user` or `topic`, the name, and the limits.
+    /// For each quota: its scope (`user`, `topic` or `group`), the name of its owner, and its
+    /// limits.
     pub(crate) quotas: Vec<(&'static str, &'a str, Quota)>,
     pub(crate) exhausted: &'a [ExhaustedQuota],
 }
@@ -75,24 +78,25 @@ pub(crate) struct QuotaRow {
     name: String,
     scope: &'static str,
     quota: &'static str,
-    /// On each of the brokers.
+    /// The limit, which applies to each broker separately.
     limit: u64,
     brokers: Vec<String>,
-    /// Brokers on which it has lately delayed or refused requests.
+    /// The brokers on which this limit has recently delayed or rejected requests.
     exhausted_on: Vec<String>,
 }
 
-/// The limits of the users and topics with these names.
+/// The limits of the users, topics and groups with these names.
 pub(crate) fn quota_rows(names: &[String], brokers: &[BrokerQuotas<'_>]) -> Vec<QuotaRow> {
     let mut rows = BTreeMap::new();
-    for known in brokers {
-        for &(scope, name, quota) in &known.quotas {
+    for broker_quotas in brokers {
+        for &(scope, name, quota) in &broker_quotas.quotas {
             let Some(position) = names.iter().position(|shown| shown == name) else {
                 continue;
             };
             for (kind, limit) in quota.limits() {
-                let row = rows.entry((position, scope, kind as u8, limit));
-                let row = row.or_insert_with(|| QuotaRow {
+                // Brokers with the same limit share a row. The key also orders the rows.
+                let key = (position, scope, kind as u8, limit);
+                let row = rows.entry(key).or_insert_with(|| QuotaRow {
                     name: name.to_owned(),
                     scope,
                     quota: kind.name(),
@@ -100,10 +104,11 @@ pub(crate) fn quota_rows(names: &[String], brokers: &[BrokerQuotas<'_>]) -> Vec<
                     brokers: Vec::new(),
                     exhausted_on: Vec::new(),
                 });
-                row.brokers.push(known.broker.to_owned());
-                let mut exhausted = known.exhausted.iter();
+                row.brokers.push(broker_quotas.broker.to_owned());
+
+                let mut exhausted = broker_quotas.exhausted.iter();
                 if exhausted.any(|e| e.scope == scope && e.name == name && e.quota == kind.name()) {
-                    row.exhausted_on.push(known.broker.to_owned());
+                    row.exhausted_on.push(broker_quotas.broker.to_owned());
                 }
             }
         }

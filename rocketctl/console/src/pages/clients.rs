@@ -37,19 +37,19 @@ pub(crate) struct ProducerRow {
     pub(crate) language: String,
     pub(crate) version: String,
     pub(crate) last_heartbeat_ms: i64,
-    /// The brokers that it is connected to.
+    /// The brokers that the producer is connected to.
     pub(crate) brokers: Vec<String>,
 }
 
-/// All producers by group. `tables`: the responses, by broker name.
+/// All producers, by group. `tables` has the response of each broker, by broker name.
 pub(crate) fn producers(
     tables: &BTreeMap<String, &ProducerTableInfo>,
 ) -> BTreeMap<String, Vec<ProducerRow>> {
-    let mut found: BTreeMap<String, BTreeMap<String, ProducerRow>> = BTreeMap::new();
+    let mut rows_by_group: BTreeMap<String, BTreeMap<String, ProducerRow>> = BTreeMap::new();
     for (broker, table) in tables {
         for (group, producers) in &table.data {
             for producer in producers {
-                let entry = found
+                let row = rows_by_group
                     .entry(group.clone())
                     .or_default()
                     .entry(producer.client_id.clone())
@@ -61,14 +61,14 @@ pub(crate) fn producers(
                         last_heartbeat_ms: 0,
                         brokers: Vec::new(),
                     });
-                entry.last_heartbeat_ms =
-                    entry.last_heartbeat_ms.max(producer.last_update_timestamp);
-                entry.brokers.push(broker.clone());
+                row.last_heartbeat_ms = row.last_heartbeat_ms.max(producer.last_update_timestamp);
+                row.brokers.push(broker.clone());
             }
         }
     }
-    found.remove(CLIENT_INNER_PRODUCER_GROUP);
-    found
+
+    rows_by_group.remove(CLIENT_INNER_PRODUCER_GROUP);
+    rows_by_group
         .into_iter()
         .map(|(group, producers)| (group, producers.into_values().collect()))
         .collect()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin::{ReplicaRoleInfo, apply_dledger_status, combine};
-use protocol::body::ClusterInfo;
+use protocol::body::{BrokerData, ClusterInfo};
 use protocol::controller::{ElectionReason, ReplicaFailoverStatus};
 use protocol::health::{BrokerHealthReport, ReplicaCounts};
 use serde::Serialize;
@@ -16,15 +16,17 @@ use crate::consumers::ConsumerOverview;
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClusterPage {
     pub(crate) groups: Vec<BrokerGroupRow>,
-    /// Brokers that are registered, and those of them that answer.
+    /// The number of registered brokers.
     pub(crate) brokers: usize,
+    /// The number of registered brokers that respond.
     pub(crate) answering: usize,
-    /// Sums over the masters; `None` if one of them has not answered.
+    /// Incoming messages per second on all masters. `None` if a master has not responded.
     pub(crate) in_per_second: Option<f64>,
+    /// Outgoing messages per second on all masters. `None` if a master has not responded.
     pub(crate) out_per_second: Option<f64>,
     pub(crate) name_servers: Vec<NameServerRow>,
     pub(crate) health: health::ClusterHealth,
-    /// Only the first groups.
+    /// The consumer overview, limited to the most urgent groups.
     pub(crate) consumers: ConsumerOverview,
 }
 
@@ -40,7 +42,7 @@ pub(crate) struct BrokerDetailPage {
     pub(crate) peers: Vec<ClusterPageBrokerRow>,
     pub(crate) not_ready_reason: Option<String>,
     pub(crate) health: Option<BrokerHealthReport>,
-    /// Without secrets; `None` if the broker has not told.
+    /// The broker's configuration without secrets, or `None` if the broker has not provided it.
     pub(crate) config: Option<BTreeMap<String, String>>,
     pub(crate) statistics: Option<BTreeMap<String, String>>,
 }
@@ -52,19 +54,20 @@ pub(crate) struct BrokerGroupRow {
     pub(crate) cluster: String,
     pub(crate) name: String,
     pub(crate) has_master: bool,
-    /// With the master, as in the health findings; `None` for a single broker, or if it is unknown.
+    /// The replica counts, which include the master as in the health findings. `None` for a single
+    /// broker, or if they are unknown.
     pub(crate) replicas: Option<ReplicaCounts>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) failover: Option<BrokerGroupFailoverRow>,
     pub(crate) brokers: Vec<ClusterPageBrokerRow>,
 }
 
-/// A group in controller mode, as its best informed member sees it.
+/// The failover state of a group in controller mode, according to the member with the newest state.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BrokerGroupFailoverRow {
     epoch: u64,
-    /// The addresses of the in-sync set, with the master.
+    /// The addresses of the in-sync set, including the master.
     in_sync_set: Vec<String>,
     members: usize,
     last_election_ms: i64,
@@ -83,17 +86,24 @@ impl BrokerGroupFailoverRow {
         let in_sync = state.in_sync.iter().filter_map(|id| state.members.get(id));
         let master = members
             .iter()
-            .find(|m| m.is_master && m.report.id == state.master);
-        let problem = members.iter().find_map(|member| member.problem.clone());
+            .find(|member| member.is_master && member.report.id == state.master);
+        let problem = if master.is_none() {
+            members.iter().find_map(|member| member.problem.clone())
+        } else {
+            None
+        };
+
         Some(Self {
             epoch: state.epoch,
-            in_sync_set: in_sync.map(|at| at.for_clients.clone()).collect(),
+            in_sync_set: in_sync
+                .map(|addresses| addresses.for_clients.clone())
+                .collect(),
             members: state.members.len(),
             last_election_ms: state.election.time_ms,
             last_election_reason: reason_text(state.election.reason),
             has_controller: members.iter().any(|member| member.has_controller),
             refuses_sends: master.is_some_and(|master| master.refuses_sends),
-            problem: problem.filter(|_| master.is_none()),
+            problem,
         })
     }
 }
@@ -120,10 +130,10 @@ pub(crate) struct ClusterPageBrokerRow {
     pub(crate) version: Option<String>,
     pub(crate) in_per_second: Option<f64>,
     pub(crate) out_per_second: Option<f64>,
-    /// Since midnight, or since the broker's start if that was later.
+    /// Incoming messages since midnight, or since the broker's start if that was later.
     pub(crate) in_today: Option<i64>,
     pub(crate) out_today: Option<i64>,
-    /// Used part of the disk of the CommitLog, from 0 to 1.
+    /// The used fraction of the CommitLog's disk, from 0 to 1.
     pub(crate) disk_ratio: Option<f64>,
     pub(crate) log_bytes: Option<i64>,
     pub(crate) oldest_message_ms: Option<i64>,
@@ -137,17 +147,18 @@ fn broker(
     id: i64,
     address: &str,
     standing: ReplicaRoleInfo,
-    known: &CachedAdminResponse<BrokerStatusReport>,
+    response: &CachedAdminResponse<BrokerStatusReport>,
 ) -> ClusterPageBrokerRow {
-    let Some(report) = &known.value else {
+    let Some(report) = &response.value else {
         return ClusterPageBrokerRow {
             id,
             address: address.to_owned(),
             standing,
-            failure: known.failure.as_ref().map(ToString::to_string),
+            failure: response.failure.as_ref().map(ToString::to_string),
             ..ClusterPageBrokerRow::default()
         };
     };
+
     let runtime = &report.runtime;
     ClusterPageBrokerRow {
         id,
@@ -163,88 +174,32 @@ fn broker(
             .commit_log_max_offset
             .zip(runtime.commit_log_min_offset)
             .map(|(max, min)| max - min.max(0)),
-        oldest_message_ms: runtime.earliest_message_timestamp.filter(|at| *at > 0),
+        oldest_message_ms: runtime
+            .earliest_message_timestamp
+            .filter(|time_ms| *time_ms > 0),
         started_ms: runtime.boot_timestamp,
         failure: None,
         answers: true,
     }
 }
 
-/// `reports`: by address.
+/// Builds the cluster page. `reports` has the status of each broker, by address.
 pub(crate) fn page(
     table: &ClusterInfo,
     reports: &BTreeMap<String, CachedAdminResponse<BrokerStatusReport>>,
 ) -> ClusterPage {
-    let answered = |address: &String| reports.get(address)?.value.as_ref();
-    let addresses = || {
-        table
-            .broker_addr_table
-            .values()
-            .flat_map(|group| group.broker_addrs.values())
-    };
-    let ends = addresses().filter_map(|address| {
-        let end = u64::try_from(answered(address)?.runtime.commit_log_max_offset?).ok()?;
-        Some((address.clone(), end))
-    });
-    let elections = addresses()
-        .filter_map(|address| Some((address.clone(), answered(address)?.dledger.clone()?)))
-        .collect();
-    let mut standings = combine(table, &ends.collect());
-    apply_dledger_status(&mut standings, &elections);
+    let standings = replica_roles(table, reports);
 
     let mut page = ClusterPage::default();
     for (name, group) in &table.broker_addr_table {
-        let mut brokers: Vec<ClusterPageBrokerRow> = group
-            .broker_addrs
-            .iter()
-            .map(|(id, address)| {
-                let standing = standings.get(address).cloned().unwrap_or_default();
-                let unknown = CachedAdminResponse::default();
-                broker(
-                    *id,
-                    address,
-                    standing,
-                    reports.get(address).unwrap_or(&unknown),
-                )
-            })
-            .collect();
-        let master = group.broker_addrs.get(&protocol::constants::MASTER_ID);
-        let master_report = master.and_then(answered);
-        // The brokers' responses differ in age, which under load looks like lag.
-        let max_lag = master_report.and_then(|report| max_slave_lag(report, brokers.len()));
-        let is_dledger = brokers.iter().any(|broker| broker.standing.term.is_some());
-        for ClusterPageBrokerRow { standing, .. } in &mut brokers {
-            if is_dledger {
-                if standing.term.is_none() {
-                    standing.role = if standing.role == "master" {
-                        "leader"
-                    } else {
-                        "follower"
-                    };
-                }
-            } else if let Some(max_lag) = max_lag {
-                standing.lag_bytes = standing.lag_bytes.map(|lag| lag.min(max_lag));
-            }
-        }
-        page.brokers += brokers.len();
-        page.answering += brokers.iter().filter(|broker| broker.answers).count();
-        let reports = group.broker_addrs.values().filter_map(answered);
-        let members: Vec<_> = reports
-            .filter_map(|report| report.failover.as_ref())
-            .collect();
-        let failover = BrokerGroupFailoverRow::of(&members);
-        let replicas = master_report.and_then(|report| replica_counts(report, brokers.len()));
-        page.groups.push(BrokerGroupRow {
-            cluster: group.cluster.clone(),
-            name: name.clone(),
-            has_master: master.is_some(),
-            replicas: replicas.filter(|counts| counts.expected > 1),
-            failover,
-            brokers,
-        });
+        let row = group_row(name, group, &standings, reports);
+        page.brokers += row.brokers.len();
+        page.answering += row.brokers.iter().filter(|broker| broker.answers).count();
+        page.groups.push(row);
     }
     page.groups
         .sort_by(|a, b| (&a.cluster, &a.name).cmp(&(&b.cluster, &b.name)));
+
     let sum = |figure: fn(&ClusterPageBrokerRow) -> Option<f64>| {
         page.groups
             .iter()
@@ -253,12 +208,101 @@ pub(crate) fn page(
             .map(figure)
             .sum()
     };
-    // Without routes, brokers may still serve the clients that know them.
+    // Without routes the rates are unknown, not zero: brokers may still serve the clients that know
+    // them.
     if !page.groups.is_empty() {
         page.in_per_second = sum(|broker| broker.in_per_second);
         page.out_per_second = sum(|broker| broker.out_per_second);
     }
     page
+}
+
+/// The role and the replication lag of each broker, by address.
+fn replica_roles(
+    table: &ClusterInfo,
+    reports: &BTreeMap<String, CachedAdminResponse<BrokerStatusReport>>,
+) -> BTreeMap<String, ReplicaRoleInfo> {
+    let report_of = |address: &String| reports.get(address)?.value.as_ref();
+    let addresses = || {
+        table
+            .broker_addr_table
+            .values()
+            .flat_map(|group| group.broker_addrs.values())
+    };
+
+    let log_ends = addresses().filter_map(|address| {
+        let end = u64::try_from(report_of(address)?.runtime.commit_log_max_offset?).ok()?;
+        Some((address.clone(), end))
+    });
+    let dledger_statuses = addresses()
+        .filter_map(|address| Some((address.clone(), report_of(address)?.dledger.clone()?)))
+        .collect();
+
+    let mut standings = combine(table, &log_ends.collect());
+    apply_dledger_status(&mut standings, &dledger_statuses);
+    standings
+}
+
+/// Builds the row of one broker group. `standings` and `reports` are keyed by address.
+fn group_row(
+    name: &str,
+    group: &BrokerData,
+    standings: &BTreeMap<String, ReplicaRoleInfo>,
+    reports: &BTreeMap<String, CachedAdminResponse<BrokerStatusReport>>,
+) -> BrokerGroupRow {
+    let report_of = |address: &String| reports.get(address)?.value.as_ref();
+    let master = group.broker_addrs.get(&protocol::constants::MASTER_ID);
+    let master_report = master.and_then(report_of);
+
+    let no_response = CachedAdminResponse::default();
+    let mut brokers: Vec<ClusterPageBrokerRow> = group
+        .broker_addrs
+        .iter()
+        .map(|(id, address)| {
+            let standing = standings.get(address).cloned().unwrap_or_default();
+            broker(
+                *id,
+                address,
+                standing,
+                reports.get(address).unwrap_or(&no_response),
+            )
+        })
+        .collect();
+
+    let is_dledger = brokers.iter().any(|broker| broker.standing.term.is_some());
+    let max_lag = master_report.and_then(|report| max_slave_lag(report, brokers.len()));
+    for ClusterPageBrokerRow { standing, .. } in &mut brokers {
+        if is_dledger {
+            // A member without a dledger status is also described in Raft's terms.
+            if standing.term.is_none() {
+                standing.role = if standing.role == "master" {
+                    "leader"
+                } else {
+                    "follower"
+                };
+            }
+        } else if let Some(max_lag) = max_lag {
+            // The brokers' responses differ in age, which under load looks like lag. So the lag is
+            // capped at what the master reports.
+            standing.lag_bytes = standing.lag_bytes.map(|lag| lag.min(max_lag));
+        }
+    }
+
+    let failover_statuses: Vec<_> = group
+        .broker_addrs
+        .values()
+        .filter_map(report_of)
+        .filter_map(|report| report.failover.as_ref())
+        .collect();
+    let replicas = master_report.and_then(|report| replica_counts(report, brokers.len()));
+    BrokerGroupRow {
+        cluster: group.cluster.clone(),
+        name: name.to_owned(),
+        has_master: master.is_some(),
+        replicas: replicas.filter(|counts| counts.expected > 1),
+        failover: BrokerGroupFailoverRow::of(&failover_statuses),
+        brokers,
+    }
 }
 
 /// The replicas of a group, as its master reports them.

@@ -16,7 +16,7 @@ pub(crate) struct ConsumerGroupListPage {
     #[serde(flatten)]
     pub(crate) paged: Pagination,
     pub(crate) groups: Vec<ConsumerGroupRow>,
-    /// Their groups may be missing.
+    /// The brokers that have not responded. Their groups may be missing from the list.
     #[serde(flatten)]
     pub(crate) missing: UnresponsiveBrokers,
 }
@@ -38,11 +38,11 @@ pub(crate) struct ConsumerGroupRow {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ConsumerGroupLagSummary {
     pub(crate) lag: Option<i64>,
-    /// For how long the message that has waited longest has been waiting.
+    /// The age of the oldest message that is waiting to be consumed.
     pub(crate) lag_ms: Option<i64>,
     /// Change of the lag per second.
     pub(crate) lag_change: Option<f64>,
-    /// Time until the lag is gone, if it goes on shrinking like this.
+    /// The time until the lag is gone, if it keeps shrinking at the current rate.
     pub(crate) gone_in_ms: Option<i64>,
 }
 
@@ -52,60 +52,70 @@ pub(crate) struct ConsumerGroupDetailPage {
     pub(crate) name: String,
     #[serde(flatten)]
     pub(crate) lag: ConsumerGroupLagSummary,
-    /// Times in milliseconds, and lags.
+    /// The recent history of the lag, as pairs of a time in milliseconds and a lag.
     pub(crate) trend: Vec<(i64, i64)>,
     #[serde(flatten)]
     pub(crate) group: ConsumerGroupDescription,
 }
 
-/// The queues of a group. `progress`: of each broker.
+/// The queues of a group, from the responses of its brokers.
 pub(crate) fn queues<'a>(
     progress: impl Iterator<Item = &'a CachedAdminResponse<BrokerConsumeProgress>>,
 ) -> Vec<QueueProgressRow> {
     let mut queues: Vec<QueueProgressRow> = progress
-        .filter_map(|known| known.value.as_deref())
+        .filter_map(|response| response.value.as_deref())
         .flat_map(BrokerConsumeProgress::rows)
         .collect();
     queues.sort_by(|a, b| a.queue.cmp(&b.queue));
-    let most = queues.iter().map(|queue| queue.lag).max().unwrap_or(0);
+
+    let max_lag = queues.iter().map(|queue| queue.lag).max().unwrap_or(0);
     for queue in &mut queues {
-        queue.lag_percent = percent(queue.lag as f64, (most as f64).max(SMALL_BACKLOG));
+        queue.lag_percent = percent(queue.lag as f64, (max_lag as f64).max(SMALL_BACKLOG));
     }
     queues
 }
 
-/// Sums over all brokers. `progress`: of each broker.
+/// Summarizes the lag of a group, from the responses of all brokers.
 pub(crate) fn lag(
     progress: &[&CachedAdminResponse<BrokerConsumeProgress>],
     rates: ConsumerGroupTrend,
 ) -> ConsumerGroupLagSummary {
-    let Some(now) = progress
+    let Some(current) = progress
         .iter()
-        .map(|known| known.value.as_deref())
+        .map(|response| response.value.as_deref())
         .collect::<Option<Vec<&BrokerConsumeProgress>>>()
     else {
         return ConsumerGroupLagSummary::default();
     };
+    let lag: i64 = current
+        .iter()
+        .map(|broker| admin::consumer_lag(&broker.stats))
+        .sum();
+
+    // The longest wait is only known if that of every queue is known.
     let queues = queues(progress.iter().copied());
-    let behind = |progress: &BrokerConsumeProgress| admin::consumer_lag(&progress.stats);
-    let lag: i64 = now.iter().copied().map(behind).sum();
-    let of_lite_topics = now.iter().filter_map(|now| now.stats.lite_lag_ms).map(Some);
-    let waits = queues
+    let lite_waits = current
+        .iter()
+        .filter_map(|broker| broker.stats.lite_lag_ms)
+        .map(Some);
+    let waits: Option<Vec<i64>> = queues
         .iter()
         .map(|queue| queue.lag_ms)
-        .chain(of_lite_topics);
-    let waits: Option<Vec<i64>> = waits.collect();
-    let of_queues = rates.produced_per_second.zip(rates.consumed_per_second);
-    // Lite topics have no rates, only a lag.
-    let of_lite_topics = progress.iter().zip(&now).map(|(known, now)| {
-        let (at, before) = known.previous_time_and_value.as_ref()?;
-        let seconds = (known.fetched_at_ms - at) as f64 / 1000.0;
-        let change = now.stats.lite_lag? - before.stats.lite_lag?;
+        .chain(lite_waits)
+        .collect();
+
+    // Lite topics have no rates, so the change of their lag comes from the last two responses.
+    let queue_rates = rates.produced_per_second.zip(rates.consumed_per_second);
+    let lite_lag_changes = progress.iter().zip(&current).map(|(response, broker)| {
+        let (previous_ms, previous) = response.previous_time_and_value.as_ref()?;
+        let seconds = (response.fetched_at_ms - previous_ms) as f64 / 1000.0;
+        let change = broker.stats.lite_lag? - previous.stats.lite_lag?;
         (seconds >= 0.5).then(|| change as f64 / seconds)
     });
-    let lag_change = of_queues
+    let lag_change = queue_rates
         .map(|(produced, consumed)| produced - consumed)
-        .or_else(|| of_lite_topics.sum());
+        .or_else(|| lite_lag_changes.sum());
+
     ConsumerGroupLagSummary {
         lag: Some(lag),
         lag_ms: waits.map(|waits| waits.into_iter().max().unwrap_or(0)),

@@ -9,7 +9,7 @@ use serde::Serialize;
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LiteParentTopicSummary {
-    /// `None` if a broker has not answered.
+    /// The number of lite topics, or `None` if a broker has not responded.
     pub(crate) count: Option<i64>,
     /// The shortest time after which a broker removes an idle lite topic; `None` for never.
     pub(crate) expiration_ms: Option<i64>,
@@ -28,20 +28,23 @@ pub(crate) struct LiteTopicRow {
     pub(crate) info: Option<GetLiteTopicInfoResponseBody>,
 }
 
-/// `brokers`: the response of each broker of the parent.
+/// Summarizes a parent topic. `brokers` has the response of each of its brokers.
 pub(crate) fn summary(
     brokers: &[Option<&GetParentTopicInfoResponseBody>],
     found: Vec<LiteTopicRow>,
 ) -> LiteParentTopicSummary {
-    let known = || brokers.iter().flatten();
-    let minutes = known().map(|info| info.ttl).filter(|ttl| *ttl > 0).min();
+    let responses = || brokers.iter().flatten();
+    let minutes = responses()
+        .map(|info| info.ttl)
+        .filter(|ttl| *ttl > 0)
+        .min();
     LiteParentTopicSummary {
         count: brokers
             .iter()
             .map(|info| info.map(|info| i64::from(info.lite_topic_count)))
             .sum(),
         expiration_ms: minutes.map(|minutes| i64::from(minutes) * 60_000),
-        groups: known().flat_map(|info| info.groups.clone()).collect(),
+        groups: responses().flat_map(|info| info.groups.clone()).collect(),
         found,
     }
 }

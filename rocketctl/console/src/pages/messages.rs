@@ -12,10 +12,10 @@ use serde::de::IgnoredAny;
 
 /// Bytes of a body that a page shows.
 pub(crate) const MAX_DISPLAY_BYTES: usize = 64 * 1024;
-/// An indented JSON document may have this many times the length of the longest body that is shown.
-/// A longer one is shown as it was sent.
+/// The maximum length of an indented JSON document, as a multiple of the display limit. A document
+/// that would be longer is shown as it was sent.
 const MAX_INDENTED: usize = 4;
-/// Bytes of a body in a list.
+/// The number of bytes of a body that a list shows.
 const PREVIEW: usize = 200;
 /// The limits of a search whose progress nobody sees.
 pub(crate) const LIMITS: MessageSearchLimits = MessageSearchLimits {
@@ -36,30 +36,36 @@ pub(crate) struct RenderedMessageBody {
     /// `text`, `json`, `hex` or `unreadable`.
     pub(crate) form: &'static str,
     pub(crate) text: String,
-    /// Stored bytes.
+    /// The size of the body as it is stored, in bytes.
     pub(crate) size: usize,
     /// Whether `text` is only the beginning.
     pub(crate) cut: bool,
     pub(crate) compressed: bool,
-    /// Whether the content is no text.
+    /// Whether the content is not text.
     pub(crate) binary: bool,
 }
 
-/// `wanted`: a form, or nothing for the one that fits.
-pub(crate) fn body(message: &MessageExt, wanted: &str, most: usize) -> RenderedMessageBody {
+/// Renders at most `max_bytes` of a message's body. `requested_form` is `text` or `hex`; with any
+/// other value, the form that fits the content is chosen.
+pub(crate) fn body(
+    message: &MessageExt,
+    requested_form: &str,
+    max_bytes: usize,
+) -> RenderedMessageBody {
     let compressed = message.sys_flag & protocol::message::sys_flag::COMPRESSED != 0;
     let base = RenderedMessageBody {
         size: message.body.len(),
         compressed,
         ..RenderedMessageBody::default()
     };
+
     let content = match message.content(MAX_CONTENT) {
         Ok(content) => content,
-        Err(why) => {
+        Err(error) => {
             return RenderedMessageBody {
                 form: "unreadable",
                 binary: true,
-                text: match why {
+                text: match error {
                     DecompressError::Damaged => "The compressed body is damaged.",
                     DecompressError::UnknownType => {
                         "The compression of this body is not supported."
@@ -70,51 +76,56 @@ pub(crate) fn body(message: &MessageExt, wanted: &str, most: usize) -> RenderedM
             };
         }
     };
+
     let text = std::str::from_utf8(&content).ok();
     let binary = text.is_none_or(|text| text.contains('\0'));
-    let cut = content.len() > most;
+    let cut = content.len() > max_bytes;
     let base = RenderedMessageBody {
         binary,
         cut,
         ..base
     };
+
     match text {
-        Some(text) if wanted != "hex" && (!binary || wanted == "text") => {
-            // Half a JSON document cannot be indented, so the whole is checked first.
+        Some(text) if requested_form != "hex" && (!binary || requested_form == "text") => {
+            // A truncated JSON document cannot be indented, so only a complete, valid one counts as
+            // JSON.
             let is_json = || {
                 text.trim_start().starts_with(['{', '['])
                     && serde_json::from_str::<IgnoredAny>(text).is_ok()
             };
-            let json = wanted != "text" && content.len() <= most && is_json();
-            let indented = json.then(|| indent(text, MAX_INDENTED * most)).flatten();
+            let shows_json = requested_form != "text" && !cut && is_json();
+            let indented = shows_json
+                .then(|| indent(text, MAX_INDENTED * max_bytes))
+                .flatten();
             RenderedMessageBody {
-                form: if json { "json" } else { "text" },
+                form: if shows_json { "json" } else { "text" },
                 text: escape_control_chars(
-                    &indented.unwrap_or_else(|| begin(text, most).to_owned()),
+                    &indented.unwrap_or_else(|| truncate(text, max_bytes).to_owned()),
                 ),
                 ..base
             }
         }
         _ => {
             // A line of hex is five times as long as its bytes.
-            let most = most / 4;
+            let max_hex_bytes = max_bytes / 4;
             RenderedMessageBody {
                 form: "hex",
-                text: hex(&content[..content.len().min(most)]),
-                cut: content.len() > most,
+                text: hex(&content[..content.len().min(max_hex_bytes)]),
+                cut: content.len() > max_hex_bytes,
                 ..base
             }
         }
     }
 }
 
-fn begin(text: &str, most: usize) -> &str {
-    &text[..text.floor_char_boundary(most)]
+fn truncate(text: &str, max_bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(max_bytes)]
 }
 
 /// Makes control characters visible, and those that change the direction of text.
 fn escape_control_chars(text: &str) -> String {
-    let shown = |c: char| match c {
+    let make_visible = |c: char| match c {
         '\n' | '\t' => c,
         '\0'..='\x1f' => char::from_u32(0x2400 + u32::from(c)).unwrap_or('\u{fffd}'),
         '\x7f' => '\u{2421}',
@@ -125,56 +136,67 @@ fn escape_control_chars(text: &str) -> String {
         | '\u{2066}'..='\u{2069}' => '\u{fffd}',
         other => other,
     };
-    text.replace("\r\n", "\n").chars().map(shown).collect()
+    text.replace("\r\n", "\n")
+        .chars()
+        .map(make_visible)
+        .collect()
 }
 
 /// Indents a JSON document without reading its values, so that numbers of any length stay as they
-/// are. `None` if the result has more than `most` bytes.
-fn indent(json: &str, most: usize) -> Option<String> {
+/// are. `None` if the result has more than `max_bytes` bytes.
+fn indent(json: &str, max_bytes: usize) -> Option<String> {
     const MAX_DEPTH: usize = 64;
     let mut out = String::with_capacity(json.len() * 2);
     let mut depth = 0_usize;
-    let mut in_text = false;
-    let mut escaped = false;
-    let mut letters = json.chars().peekable();
-    let line = |out: &mut String, depth: usize| {
+    let mut in_string = false;
+    let mut is_escaped = false;
+    let mut chars = json.chars().peekable();
+
+    let new_line = |out: &mut String, depth: usize| {
         out.push('\n');
         out.extend(std::iter::repeat_n("  ", depth.min(MAX_DEPTH)));
     };
-    while let Some(c) = letters.next() {
-        if out.len() > most {
+
+    while let Some(c) = chars.next() {
+        if out.len() > max_bytes {
             return None;
         }
-        if in_text {
+
+        if in_string {
             out.push(c);
-            in_text = escaped || c != '"';
-            escaped = !escaped && c == '\\';
+
+            // An unescaped quote ends the string.
+            in_string = is_escaped || c != '"';
+            is_escaped = !is_escaped && c == '\\';
             continue;
         }
+
         match c {
             '{' | '[' => {
                 out.push(c);
-                while letters.next_if(|next| next.is_whitespace()).is_some() {}
-                if let Some(end) = letters.next_if(|next| matches!(next, '}' | ']')) {
+
+                // An empty object or array stays on one line.
+                while chars.next_if(|next| next.is_whitespace()).is_some() {}
+                if let Some(end) = chars.next_if(|next| matches!(next, '}' | ']')) {
                     out.push(end);
                 } else {
                     depth += 1;
-                    line(&mut out, depth);
+                    new_line(&mut out, depth);
                 }
             }
             '}' | ']' => {
                 depth = depth.saturating_sub(1);
-                line(&mut out, depth);
+                new_line(&mut out, depth);
                 out.push(c);
             }
             ',' => {
                 out.push(c);
-                line(&mut out, depth);
+                new_line(&mut out, depth);
             }
             ':' => out.push_str(": "),
             c if c.is_whitespace() => {}
             c => {
-                in_text = c == '"';
+                in_string = c == '"';
                 out.push(c);
             }
         }
@@ -182,6 +204,7 @@ fn indent(json: &str, most: usize) -> Option<String> {
     Some(out)
 }
 
+/// Formats a hex dump: in each line an offset, 16 bytes in hexadecimal, and the same bytes as ASCII.
 fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
 
@@ -199,6 +222,7 @@ fn hex(bytes: &[u8]) -> String {
                 None => out.push_str("   "),
             }
         }
+
         out.push(' ');
         out.extend(line.iter().map(|byte| match byte {
             b' '..=b'~' => char::from(*byte),
@@ -265,7 +289,7 @@ pub(crate) struct MessageDetailPage {
     pub(crate) groups: Option<Vec<admin::MessageConsumption>>,
     /// Oldest first. `None` if the trace topic cannot be searched, and empty if there is none.
     pub(crate) trace: Option<Vec<TraceRecord>>,
-    /// The group that has given up on it, if this is a dead letter.
+    /// The consumer group that has given up on the message, if it is a dead letter.
     pub(crate) dead_letter_of: Option<String>,
 }
 

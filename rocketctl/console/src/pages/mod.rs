@@ -1,5 +1,5 @@
-//! The data of each page, as plain functions over the responses of name servers and brokers. What a
-//! broker has not answered is `None`, never 0.
+//! The data of each page, computed by pure functions from the responses of name servers and
+//! brokers. A figure that a broker has not provided is `None`, never 0.
 
 pub(crate) mod access;
 pub(crate) mod clients;
@@ -15,7 +15,8 @@ use admin::is_system_topic;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use serde::Serialize;
 
-/// Rows of a list on one page. Figures are asked for only for these.
+/// The number of rows on one page of a list. Figures are requested only for the rows that are
+/// shown.
 pub(crate) const PAGE_SIZE: usize = 20;
 
 /// The kind of a topic, by its name.
@@ -46,10 +47,10 @@ impl TopicKind {
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Pagination {
-    /// Beginning with 1.
+    /// The number of the page, starting at 1.
     pub(crate) page: usize,
     pub(crate) pages: usize,
-    /// Names in the whole list that match the search.
+    /// The number of names in the whole list that match the search.
     pub(crate) total: usize,
     pub(crate) search: String,
     #[serde(skip)]
@@ -62,12 +63,13 @@ pub(crate) fn paginate(
     search: &str,
     page: usize,
 ) -> Pagination {
-    let wanted = search.trim().to_lowercase();
-    let mut found: Vec<String> = names
-        .filter(|name| name.to_lowercase().contains(&wanted))
+    let needle = search.trim().to_lowercase();
+    let mut matching_names: Vec<String> = names
+        .filter(|name| name.to_lowercase().contains(&needle))
         .collect();
-    found.sort_by_cached_key(|name| (name.to_lowercase(), name.clone()));
-    let total = found.len();
+    matching_names.sort_by_cached_key(|name| (name.to_lowercase(), name.clone()));
+
+    let total = matching_names.len();
     let pages = total.div_ceil(PAGE_SIZE).max(1);
     let page = page.clamp(1, pages);
     Pagination {
@@ -75,7 +77,7 @@ pub(crate) fn paginate(
         pages,
         total,
         search: search.trim().to_owned(),
-        names: found
+        names: matching_names
             .into_iter()
             .skip((page - 1) * PAGE_SIZE)
             .take(PAGE_SIZE)
@@ -83,7 +85,8 @@ pub(crate) fn paginate(
     }
 }
 
-/// Change of a counter per second; `None` if the counter was reset or no time has passed.
+/// The change of a counter per second, between two samples of a time in milliseconds and a value.
+/// Returns `None` if the counter was reset, or less than half a second has passed.
 pub(crate) fn rate(before: (i64, i64), now: (i64, i64)) -> Option<f64> {
     let seconds = (now.0 - before.0) as f64 / 1000.0;
     let change = now.1 - before.1;

@@ -11,12 +11,14 @@ use crate::cache::{BrokerStatusReport, DelayedAndHalfMessageStats, HALF_TOPIC};
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DelayedAndHalfMessagesPage {
-    /// Whether a broker has timers; `None` if none of those that answer has them, and others are
-    /// silent.
+    /// Whether any broker has timers. `None` if no responding broker has them, but others have not
+    /// responded.
     pub(crate) timers: Option<bool>,
-    /// With a delivery time; `None` if nothing is known of them, because a broker has not answered.
+    /// The messages with a delivery time, by topic. `None` if none are known and a broker has not
+    /// responded.
     pub(crate) topics: Option<Vec<TimerMessagesByTopicRow>>,
-    /// With a delay level. Levels without messages are left out. `None` as for `topics`.
+    /// The messages with a delay level, by level. Levels without messages are left out. `None` if
+    /// none are known and a broker has not responded.
     pub(crate) levels: Option<Vec<DelayLevelRow>>,
     pub(crate) transactions: Vec<PendingTransactionsRow>,
     #[serde(flatten)]
@@ -37,7 +39,7 @@ pub(crate) struct TimerMessagesByTopicRow {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DelayLevelRow {
     pub(crate) level: u32,
-    /// Such as `10s`; `None` if no broker says it.
+    /// The delay of the level, such as `10s`, or `None` if no broker reports it.
     pub(crate) delay: Option<String>,
     /// The sum over all brokers; `None` if one has not answered.
     pub(crate) messages: Option<i64>,
@@ -47,17 +49,19 @@ pub(crate) struct DelayLevelRow {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PendingTransactionsRow {
     pub(crate) broker: String,
-    /// `None` if the broker has not answered.
+    /// The number of undecided transactions, or `None` if the broker has not responded.
     pub(crate) open: Option<i64>,
-    /// Apache's brokers tell only how many messages follow the oldest undecided one.
+    /// Whether `open` is only an upper bound. Apache's brokers report only how many messages follow
+    /// the oldest undecided one.
     pub(crate) is_upper_bound: bool,
 }
 
-/// What a master has answered. If it has not: whether it refuses to.
+/// The responses of a master. The error is `true` if the master refused the request, and `false` if
+/// it did not respond.
 pub(crate) type BrokerDelayedAndHalfStatsResult<'a> =
     Result<(&'a BrokerStatusReport, &'a DelayedAndHalfMessageStats), bool>;
 
-/// `brokers`: by name.
+/// Builds the page from the name and the responses of each master.
 pub(crate) fn page(
     brokers: &[(String, BrokerDelayedAndHalfStatsResult<'_>)],
 ) -> DelayedAndHalfMessagesPage {
@@ -69,11 +73,12 @@ pub(crate) fn page(
         half_topic: HALF_TOPIC,
         ..DelayedAndHalfMessagesPage::default()
     };
+
     for (name, responses) in brokers {
-        let (report, held) = match responses {
+        let (report, pending) = match responses {
             Ok(responses) => responses,
-            Err(refused) => {
-                page.missing.add(name, *refused);
+            Err(is_refused) => {
+                page.missing.add(name, *is_refused);
                 page.transactions.push(PendingTransactionsRow {
                     broker: name.clone(),
                     open: None,
@@ -82,64 +87,86 @@ pub(crate) fn page(
                 continue;
             }
         };
-        has_timers |= held.timer_message_count_by_topic.is_some();
-        for (topic, count) in held.timer_message_count_by_topic.iter().flatten() {
+
+        has_timers |= pending.timer_message_count_by_topic.is_some();
+        for (topic, count) in pending.timer_message_count_by_topic.iter().flatten() {
             *topics.entry(topic).or_default() += count;
         }
-        let delays: Vec<&str> = held
+
+        let delays: Vec<&str> = pending
             .delay_levels
             .iter()
-            .flat_map(|d| d.split(' '))
+            .flat_map(|text| text.split(' '))
             .collect();
-        for (level, messages) in waiting(report, held) {
-            let (known, sum) = levels.entry(level).or_default();
+        for (level, messages) in waiting(report, pending) {
+            let (level_delay, sum) = levels.entry(level).or_default();
             *sum += messages;
             let delay = delays.get(level.saturating_sub(1) as usize);
-            *known = known.take().or(delay.map(|delay| (*delay).to_owned()));
+            *level_delay = level_delay
+                .take()
+                .or(delay.map(|delay| (*delay).to_owned()));
         }
-        let transactions = held.half_queue_progress.iter();
-        let undecided = transactions.flat_map(|stats| stats.offset_table.iter());
-        let counted = report.runtime.open_transactions;
-        let open = counted.unwrap_or_else(|| undecided.map(|(_, offsets)| offsets.lag()).sum());
-        if open > 0 {
-            page.transactions.push(PendingTransactionsRow {
-                broker: name.clone(),
-                open: Some(open),
-                is_upper_bound: counted.is_none(),
-            });
-        }
+
+        page.transactions
+            .extend(open_transactions(name, report, pending));
     }
-    let complete = page.missing.silent.is_empty();
-    let topics: Vec<TimerMessagesByTopicRow> = topics
+
+    let is_complete = page.missing.silent.is_empty();
+    let topic_rows: Vec<TimerMessagesByTopicRow> = topics
         .into_iter()
         .filter(|(_, messages)| *messages > 0)
         .map(|(name, messages)| TimerMessagesByTopicRow {
             name: name.to_owned(),
-            messages: complete.then_some(messages),
+            messages: is_complete.then_some(messages),
         })
         .collect();
-    let levels: Vec<DelayLevelRow> = levels
+    let level_rows: Vec<DelayLevelRow> = levels
         .into_iter()
         .filter(|(_, (_, messages))| *messages > 0)
         .map(|(level, (delay, messages))| DelayLevelRow {
             level,
             delay,
-            messages: complete.then_some(messages),
+            messages: is_complete.then_some(messages),
         })
         .collect();
-    page.timers = (complete || has_timers).then_some(has_timers);
-    page.topics = (complete || !topics.is_empty()).then_some(topics);
-    page.levels = (complete || !levels.is_empty()).then_some(levels);
+
+    page.timers = (is_complete || has_timers).then_some(has_timers);
+    page.topics = (is_complete || !topic_rows.is_empty()).then_some(topic_rows);
+    page.levels = (is_complete || !level_rows.is_empty()).then_some(level_rows);
     page
 }
 
-/// The messages of each level that wait. A broker tells the progress of a level, as
-/// `scheduleMessageOffset_LEVEL=DELIVERED,END`, only when it has delivered one of its messages.
+/// The row of a broker's undecided transactions, or `None` if it has none.
+fn open_transactions(
+    broker: &str,
+    report: &BrokerStatusReport,
+    stats: &DelayedAndHalfMessageStats,
+) -> Option<PendingTransactionsRow> {
+    let exact_count = report.runtime.open_transactions;
+    let open = exact_count.unwrap_or_else(|| {
+        stats
+            .half_queue_progress
+            .iter()
+            .flat_map(|progress| progress.offset_table.iter())
+            .map(|(_, offsets)| offsets.lag())
+            .sum()
+    });
+
+    (open > 0).then(|| PendingTransactionsRow {
+        broker: broker.to_owned(),
+        open: Some(open),
+        is_upper_bound: exact_count.is_none(),
+    })
+}
+
+/// The number of waiting messages of each delay level. A broker reports the progress of a level, as
+/// `scheduleMessageOffset_LEVEL=DELIVERED,END`, only once it has delivered one of its messages.
 fn waiting(
     report: &BrokerStatusReport,
-    held: &DelayedAndHalfMessageStats,
+    pending: &DelayedAndHalfMessageStats,
 ) -> impl Iterator<Item = (u32, i64)> {
-    held.delay_queues
+    pending
+        .delay_queues
         .iter()
         .flat_map(|levels| levels.offset_table.iter())
         .filter_map(|(queue, offsets)| {
@@ -218,7 +245,8 @@ mod tests {
         assert_eq!(whole.topics, Some(vec![topic(Some(4))]));
         assert_eq!((whole.timers, whole.transactions), (Some(true), vec![]));
 
-        // With a part missing, no sum is known, and nothing is said to be absent.
+        // If a broker has not responded, no sum is known, and the page does not claim that there
+        // are no messages.
         let silent = [("c".to_owned(), Err(false)), ("d".to_owned(), Err(true))];
         let partly = page(&[&known[..], &silent].concat());
         let levels = vec![level(2, Some("5s"), None), level(4, None, None)];

@@ -18,7 +18,7 @@ pub(crate) struct NameServersPage {
 pub(crate) struct NameServerRow {
     address: String,
     answers: bool,
-    /// `None` while the response is on its way.
+    /// Why the name server has not responded, or `None` while the request is in flight.
     failure: Option<String>,
     latency_ms: Option<u64>,
     /// The number of registered brokers.
@@ -29,31 +29,39 @@ pub(crate) struct NameServerRow {
     controller_role: Option<&'static str>,
 }
 
-/// `controllers`: by the address of their name server.
+/// Builds a row for each name server. `controllers` is keyed by the address of their name server.
 pub(crate) fn name_servers(
     reports: &[(String, CachedAdminResponse<NameServerReport>)],
     controllers: &BTreeMap<String, GetMetaDataResponseHeader>,
 ) -> Vec<NameServerRow> {
-    let registered = |report: &NameServerReport| -> BTreeSet<String> {
+    let registered_brokers = |report: &NameServerReport| -> BTreeSet<String> {
         let groups = report.cluster.broker_addr_table.values();
         groups
             .flat_map(|group| group.broker_addrs.values().cloned())
             .collect()
     };
-    let answered = reports.iter().filter_map(|(_, r)| r.value.as_deref());
-    let all: BTreeSet<String> = answered.flat_map(registered).collect();
-    let row = |(address, known): &(String, CachedAdminResponse<NameServerReport>)| {
-        let own = known.value.as_deref().map(registered);
-        let missing = own.iter().flat_map(|own| all.difference(own).cloned());
+
+    let responses = reports
+        .iter()
+        .filter_map(|(_, response)| response.value.as_deref());
+    let all_brokers: BTreeSet<String> = responses.flat_map(registered_brokers).collect();
+
+    let row = |(address, response): &(String, CachedAdminResponse<NameServerReport>)| {
+        let brokers = response.value.as_deref().map(registered_brokers);
+        let missing = brokers
+            .iter()
+            .flat_map(|brokers| all_brokers.difference(brokers).cloned());
         let role = |is_leader| if is_leader { "leader" } else { "follower" };
         NameServerRow {
             address: address.clone(),
-            answers: own.is_some(),
-            failure: known.failure.as_ref().map(ToString::to_string),
-            latency_ms: known.value.as_ref().map(|report| report.latency_ms),
-            brokers: own.as_ref().map(BTreeSet::len),
+            answers: brokers.is_some(),
+            failure: response.failure.as_ref().map(ToString::to_string),
+            latency_ms: response.value.as_ref().map(|report| report.latency_ms),
+            brokers: brokers.as_ref().map(BTreeSet::len),
             missing_brokers: missing.collect(),
-            controller_role: controllers.get(address).map(|c| role(c.is_leader)),
+            controller_role: controllers
+                .get(address)
+                .map(|controller| role(controller.is_leader)),
         }
     };
     reports.iter().map(row).collect()

@@ -56,8 +56,8 @@ pub(crate) struct TopicDetailPage {
     pub(crate) group: Option<String>,
     /// A queue that gets far more than the others.
     pub(crate) hot: Option<String>,
-    /// Topic has a name like a retry topic or one of the brokers' own, which nobody should send to
-    /// by hand.
+    /// Whether users may send to the topic by hand. Retry topics and the brokers' own topics are
+    /// not meant for that.
     pub(crate) sendable: bool,
     /// `None` unless the topic is a parent of lite topics.
     pub(crate) lite: Option<LiteParentTopicSummary>,
@@ -86,56 +86,64 @@ pub(crate) struct TopicQueueRow {
     pub(crate) last_message_ms: Option<i64>,
     pub(crate) in_per_second: Option<f64>,
     pub(crate) backlog: Option<i64>,
-    /// Length of the bars, in percent of the longest.
+    /// The length of the rate's bar, in percent of the longest.
     pub(crate) rate_percent: u32,
+    /// The length of the bar of stored messages, in percent of the longest.
     pub(crate) stored_percent: u32,
+    /// The length of the backlog's bar, in percent of the longest.
     pub(crate) backlog_percent: u32,
 }
 
-/// A queue is hot if it gets this many times the average of all, and at least some messages a
-/// second.
+/// A hot queue receives more than this many times the average rate of the topic's queues.
 const HOT: f64 = 3.0;
+/// A hot queue receives at least this many messages per second.
 const HOT_RATE: f64 = 1.0;
 
-/// The queues of a topic. `stats`: by broker name. `behind`: the backlog of the chosen group.
+/// The queues of a topic. `stats` has the response of each broker, by name, and `backlog_by_queue`
+/// the backlog of the chosen consumer group.
 pub(crate) fn queues(
     stats: &BTreeMap<String, CachedAdminResponse<TopicStatsTable>>,
-    behind: &BTreeMap<MessageQueue, i64>,
+    backlog_by_queue: &BTreeMap<MessageQueue, i64>,
 ) -> Vec<TopicQueueRow> {
     let mut queues = Vec::new();
-    for known in stats.values() {
-        let Some(now) = &known.value else { continue };
-        for (queue, offsets) in now.offset_table.iter() {
-            let earlier = known
-                .previous_time_and_value
-                .as_ref()
-                .and_then(|(at, table)| {
-                    let offsets = table.offset_table.get(queue)?;
-                    Some((*at, offsets.max_offset))
-                });
+    for response in stats.values() {
+        let Some(current) = &response.value else {
+            continue;
+        };
+        for (queue, offsets) in current.offset_table.iter() {
+            let previous_sample =
+                response
+                    .previous_time_and_value
+                    .as_ref()
+                    .and_then(|(time_ms, table)| {
+                        let offsets = table.offset_table.get(queue)?;
+                        Some((*time_ms, offsets.max_offset))
+                    });
             queues.push(TopicQueueRow {
                 broker: queue.broker_name.clone(),
                 id: queue.queue_id,
                 min_offset: offsets.min_offset,
                 max_offset: offsets.max_offset,
-                last_message_ms: Some(offsets.last_update_timestamp).filter(|at| *at > 0),
-                in_per_second: earlier
-                    .and_then(|before| rate(before, (known.fetched_at_ms, offsets.max_offset))),
-                backlog: behind.get(queue).copied(),
+                last_message_ms: Some(offsets.last_update_timestamp).filter(|time_ms| *time_ms > 0),
+                in_per_second: previous_sample
+                    .and_then(|before| rate(before, (response.fetched_at_ms, offsets.max_offset))),
+                backlog: backlog_by_queue.get(queue).copied(),
                 ..TopicQueueRow::default()
             });
         }
     }
-    let stored = |q: &TopicQueueRow| (q.max_offset - q.min_offset) as f64;
-    let most =
+
+    // Scale each kind of bar to its largest value.
+    let stored = |row: &TopicQueueRow| (row.max_offset - row.min_offset) as f64;
+    let max_of =
         |figure: &dyn Fn(&TopicQueueRow) -> f64| queues.iter().map(figure).fold(0.0, f64::max);
-    let rates = most(&|q| q.in_per_second.unwrap_or(0.0));
-    let backlogs = most(&|q| q.backlog.unwrap_or(0) as f64).max(SMALL_BACKLOG);
-    let stores = most(&stored);
+    let max_rate = max_of(&|row| row.in_per_second.unwrap_or(0.0));
+    let max_backlog = max_of(&|row| row.backlog.unwrap_or(0) as f64).max(SMALL_BACKLOG);
+    let max_stored = max_of(&stored);
     for queue in &mut queues {
-        queue.rate_percent = percent(queue.in_per_second.unwrap_or(0.0), rates);
-        queue.stored_percent = percent(stored(queue), stores);
-        queue.backlog_percent = percent(queue.backlog.unwrap_or(0) as f64, backlogs);
+        queue.rate_percent = percent(queue.in_per_second.unwrap_or(0.0), max_rate);
+        queue.stored_percent = percent(stored(queue), max_stored);
+        queue.backlog_percent = percent(queue.backlog.unwrap_or(0) as f64, max_backlog);
     }
     queues
 }
@@ -143,12 +151,12 @@ pub(crate) fn queues(
 /// A backlog below this never fills its bar, because every running group is some messages behind.
 pub(crate) const SMALL_BACKLOG: f64 = 100.0;
 
-/// Small values still get a visible bar.
-pub(crate) fn percent(value: f64, most: f64) -> u32 {
-    if value <= 0.0 || most <= 0.0 {
+/// The length of a bar, in percent of `max`. A small positive value still gets a visible bar.
+pub(crate) fn percent(value: f64, max: f64) -> u32 {
+    if value <= 0.0 || max <= 0.0 {
         return 0;
     }
-    (value / most * 100.0).clamp(1.0, 100.0).round() as u32
+    (value / max * 100.0).clamp(1.0, 100.0).round() as u32
 }
 
 pub(crate) fn hot(queues: &[TopicQueueRow]) -> Option<String> {
@@ -162,18 +170,20 @@ pub(crate) fn hot(queues: &[TopicQueueRow]) -> Option<String> {
     (rate >= HOT_RATE && rate > average * HOT).then(|| format!("{} {}", queue.broker, queue.id))
 }
 
-/// `asked`: the brokers of the topic's route.
+/// Sums the queues of a topic. `route_brokers` are the names of the brokers in the topic's route.
 pub(crate) fn sums<'a>(
-    asked: impl Iterator<Item = &'a String>,
+    route_brokers: impl Iterator<Item = &'a String>,
     stats: &BTreeMap<String, CachedAdminResponse<TopicStatsTable>>,
 ) -> TopicTotals {
-    let none = CachedAdminResponse::default();
-    let missing = missing_brokers(asked.map(|broker| (broker, stats.get(broker).unwrap_or(&none))));
+    let no_response = CachedAdminResponse::default();
+    let missing = missing_brokers(
+        route_brokers.map(|broker| (broker, stats.get(broker).unwrap_or(&no_response))),
+    );
     let queues = queues(stats, &BTreeMap::new());
-    let complete = missing.silent.is_empty();
+    let is_complete = missing.silent.is_empty();
     TopicTotals {
-        messages: complete.then(|| queues.iter().map(|q| q.max_offset - q.min_offset).sum()),
-        in_per_second: complete
+        messages: is_complete.then(|| queues.iter().map(|q| q.max_offset - q.min_offset).sum()),
+        in_per_second: is_complete
             .then(|| queues.iter().map(|q| q.in_per_second).sum())
             .flatten(),
         last_message_ms: queues.iter().filter_map(|q| q.last_message_ms).max(),

@@ -9,8 +9,8 @@ use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use crate::cache::{AdminResponseCacheReader, missing_brokers};
 use crate::pages::access::{self, AccessPage, BrokerQuotas};
 
-/// The name of a master, if it says that it checks no users.
-async fn if_open(
+/// Returns the name of a master if its configuration says that it does not authenticate clients.
+async fn name_if_unauthenticated(
     cache: &AdminResponseCacheReader,
     (broker, address): &(String, String),
 ) -> Option<String> {
@@ -23,26 +23,30 @@ pub(super) async fn users(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {
         Ok(masters) => masters,
-        Err(why) => return ConsolePageError::offline(why).show(&visit),
+        Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
-    let asked = masters.iter().map(|master| {
+
+    let requests = masters.iter().map(|master| {
         join(
             cache.users(&master.1, masters.len()),
-            if_open(&cache, master),
+            name_if_unauthenticated(&cache, master),
         )
     });
-    let (known, open): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
-    let by_broker = || masters.iter().map(|(broker, _)| broker).zip(&known);
+    let (responses, unauthenticated_brokers): (Vec<_>, Vec<_>) =
+        join_all(requests).await.into_iter().unzip();
+
+    let by_broker = || masters.iter().map(|(broker, _)| broker).zip(&responses);
     let tables: Vec<_> = by_broker()
-        .filter_map(|(broker, known)| Some((broker, known.value.as_deref()?)))
+        .filter_map(|(broker, response)| Some((broker, response.value.as_deref()?)))
         .collect();
+
     let names: BTreeSet<&String> = tables.iter().flat_map(|(_, users)| users.keys()).collect();
     let paged = visit.paginate(names.into_iter().cloned());
     let page = AccessPage {
         rows: access::user_rows(&paged.names, &tables),
         paged,
         broker_count: masters.len(),
-        without_authentication: open.into_iter().flatten().collect(),
+        without_authentication: unauthenticated_brokers.into_iter().flatten().collect(),
         missing: missing_brokers(by_broker()),
     };
     visit.show("users.html", &page)
@@ -52,39 +56,49 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {
         Ok(masters) => masters,
-        Err(why) => return ConsolePageError::offline(why).show(&visit),
+        Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
-    let count = masters.len();
-    let asked = masters.iter().map(|master| {
+
+    let broker_count = masters.len();
+    let requests = masters.iter().map(|master| {
         join5(
-            cache.users(&master.1, count),
-            cache.topic_quotas(&master.1, count),
-            cache.group_quotas(&master.1, count),
-            cache.report(&master.1, count),
-            if_open(&cache, master),
+            cache.users(&master.1, broker_count),
+            cache.topic_quotas(&master.1, broker_count),
+            cache.group_quotas(&master.1, broker_count),
+            cache.report(&master.1, broker_count),
+            name_if_unauthenticated(&cache, master),
         )
     });
-    let known = join_all(asked).await;
+    let responses = join_all(requests).await;
+
     let mut missing = admin::UnresponsiveBrokers::default();
     let mut brokers = Vec::new();
     let mut without_authentication = Vec::new();
-    for ((broker, _), (users, topics, groups, report, open)) in masters.iter().zip(&known) {
+    for ((broker, _), (users, topics, groups, report, unauthenticated_name)) in
+        masters.iter().zip(&responses)
+    {
         if users.value.is_none() || topics.value.is_none() || groups.value.is_none() {
             missing.add(
                 broker,
                 users.is_refused() || topics.is_refused() || groups.is_refused(),
             );
         }
-        let of_users = users.value.as_deref().into_iter().flatten();
-        let mut quotas: Vec<_> = of_users
+
+        let user_settings = users.value.as_deref().into_iter().flatten();
+        let mut quotas: Vec<_> = user_settings
             .map(|(name, user)| ("user", name.as_str(), user.quota))
             .filter(|(_, _, quota)| !quota.is_empty())
             .collect();
-        without_authentication.extend(open.clone().filter(|_| !quotas.is_empty()));
-        let of_topics = topics.value.iter().flat_map(|topics| &topics.1);
-        quotas.extend(of_topics.map(|(name, quota)| ("topic", name.as_str(), *quota)));
-        let of_groups = groups.value.iter().flat_map(|groups| &groups.1);
-        quotas.extend(of_groups.map(|(name, quota)| ("group", name.as_str(), *quota)));
+        // Missing authentication only matters for the quotas of users.
+        if !quotas.is_empty() {
+            without_authentication.extend(unauthenticated_name.clone());
+        }
+
+        let topic_quotas = topics.value.iter().flat_map(|topics| &topics.1);
+        quotas.extend(topic_quotas.map(|(name, quota)| ("topic", name.as_str(), *quota)));
+        let group_quotas = groups.value.iter().flat_map(|groups| &groups.1);
+        quotas.extend(group_quotas.map(|(name, quota)| ("group", name.as_str(), *quota)));
+
         let health = report
             .value
             .as_ref()
@@ -95,13 +109,14 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
             exhausted: health.map_or(&[], |health| &health.exhausted_quotas),
         });
     }
+
     let quotas = brokers.iter().flat_map(|broker| &broker.quotas);
     let names: BTreeSet<&str> = quotas.map(|(_, name, _)| *name).collect();
     let paged = visit.paginate(names.into_iter().map(str::to_owned));
     let page = AccessPage {
         rows: access::quota_rows(&paged.names, &brokers),
         paged,
-        broker_count: count,
+        broker_count,
         without_authentication,
         missing,
     };

@@ -18,7 +18,7 @@ use crate::cache::{AdminResponseCacheReader, LIST_TTL};
 use crate::pages::messages::MessageSearchResults;
 use crate::pages::{Pagination, topics};
 
-/// Messages that are sent again at once.
+/// The maximum number of messages that one request may resend.
 const MAX_SENT: usize = 500;
 
 #[derive(Serialize)]
@@ -55,22 +55,24 @@ async fn sums(
 
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
-    let known = cache.topics().await;
-    let names = match known.require() {
+    let names = match cache.topics().await.require() {
         Ok(names) => names,
-        Err(why) => return ConsolePageError::offline(why).show(&visit),
+        Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
-    // Each group has a topic for retries; it is interesting only if something has failed.
-    let groups = |kind: &'static str| {
+
+    // Every group has a retry topic, so by default only groups with a dead-letter topic are listed.
+    let groups_with_topic = |prefix: &'static str| {
         names
             .iter()
-            .filter_map(move |name| name.strip_prefix(kind).map(str::to_owned))
+            .filter_map(move |name| name.strip_prefix(prefix).map(str::to_owned))
     };
-    let all = !visit.get("all").is_empty();
-    let groups: BTreeSet<String> = groups(DLQ_GROUP_TOPIC_PREFIX)
-        .chain(groups(RETRY_GROUP_TOPIC_PREFIX).filter(|_| all))
-        .collect();
-    let paged = visit.paginate(groups.into_iter());
+    let mut group_names: BTreeSet<String> = groups_with_topic(DLQ_GROUP_TOPIC_PREFIX).collect();
+    let shows_all = !visit.get("all").is_empty();
+    if shows_all {
+        group_names.extend(groups_with_topic(RETRY_GROUP_TOPIC_PREFIX));
+    }
+
+    let paged = visit.paginate(group_names.into_iter());
     let rows = paged.names.iter().map(async |group| {
         let (dead, retries) = futures::join!(
             sums(&cache, &names, format!("{DLQ_GROUP_TOPIC_PREFIX}{group}")),
@@ -102,10 +104,11 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
         _ => ("dead", DLQ_GROUP_TOPIC_PREFIX),
     };
     let topic = format!("{prefix}{group}");
+
     let cache = visit.cluster.reader();
-    let found = match route(&cache, &topic).await {
+    let search_result = match route(&cache, &topic).await {
         Ok(route) => find(&visit, &route, &topic).await,
-        // Nothing has failed yet.
+        // The topic does not exist, because no message of this group has failed yet.
         Err(problem)
             if problem.status() != StatusCode::SERVICE_UNAVAILABLE
                 && check_name(&group).is_ok()
@@ -115,7 +118,8 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
         }
         Err(problem) => Err(problem),
     };
-    match found {
+
+    match search_result {
         Ok(found) => visit.show(
             "dead.html",
             &DeadLetterDetailPage {
@@ -134,58 +138,65 @@ pub(super) async fn resend(
     Path(group): Path<String>,
     change: ClusterChangeFormRequest,
 ) -> Response {
-    let mut chosen: Vec<&str> = change.all("message").collect();
-    if chosen.is_empty() || chosen.len() > MAX_SENT {
+    let mut places: Vec<&str> = change.all("message").collect();
+    if places.is_empty() || places.len() > MAX_SENT {
         return ConsolePageError::bad_request(format!("Choose 1 to {MAX_SENT} messages."))
             .show(&change.context);
     }
     if let Err(problem) = check_name(&group) {
         return problem.show(&change.context);
     }
-    let for_all = change.get("target") == "topic";
+
+    let to_all_groups = change.get("target") == "topic";
     let cache = change.reader();
-    // One after the other, so that they keep their order. The page has the newest first.
-    let place = |text: &str| {
+
+    // Resend the messages one by one, ordered by queue and offset, so that they keep their order.
+    // The page lists them newest first.
+    let sort_key = |text: &str| {
         let (queue, offset) = text.rsplit_once('/')?;
         Some((queue.to_owned(), offset.parse::<i64>().ok()?))
     };
-    chosen.sort_by_key(|text| place(text));
+    places.sort_by_key(|text| sort_key(text));
     let mut results = Vec::new();
-    for place in chosen {
-        let sent = resend_one(&change.context, &cache, &group, place, for_all).await;
-        results.push(PerTargetChangeOutcome::new(place, sent));
+    for place in places {
+        let result = resend_one(&change.context, &cache, &group, place, to_all_groups).await;
+        results.push(PerTargetChangeOutcome::new(place, result));
     }
-    let back = format!("/letters/{}", encoded(&group));
+
+    let back_link = format!("/letters/{}", encoded(&group));
     change.results(&ClusterChangeResultsPage::new(
-        "Resend", &group, back, results,
+        "Resend", &group, back_link, results,
     ))
 }
 
-/// `place`: topic, broker, queue and offset, separated by slashes.
+/// Resends the message at `place`, which is its topic, broker, queue and offset, separated by
+/// slashes.
 async fn resend_one(
     visit: &ConsoleRequestContext,
     cache: &AdminResponseCacheReader,
     group: &str,
     place: &str,
-    for_all: bool,
+    to_all_groups: bool,
 ) -> Result<String, ConsoleSendError> {
     let parts: Vec<&str> = place.split('/').collect();
     let [topic, broker, queue, offset] = parts[..] else {
         return Err(ConsoleSendError::InvalidPlace);
     };
-    let number = |_| ConsoleSendError::InvalidPlace;
-    let place = (
+    let invalid_number = |_| ConsoleSendError::InvalidPlace;
+    let position = (
         topic.to_owned(),
         broker.to_owned(),
-        queue.parse().map_err(number)?,
-        offset.parse().map_err(number)?,
+        queue.parse().map_err(invalid_number)?,
+        offset.parse().map_err(invalid_number)?,
     );
-    let (_, message) = read(visit, cache, &place).await?;
+
+    let (_, message) = read(visit, cache, &position).await?;
     let (queue, sent) = visit
         .cluster
         .admin()
-        .resend(PRODUCER, &message, (!for_all).then_some(group))
+        .resend(PRODUCER, &message, (!to_all_groups).then_some(group))
         .await?;
+
     let target = &queue.topic;
     let detail = format!(
         "{} → {target} {} {}, offset {}",

@@ -9,6 +9,7 @@ use admin::{
 use axum::extract::Path;
 use axum::response::Response;
 use futures::future::join_all;
+use protocol::body::{ConsumerConnection, SubscriptionGroupConfig};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
@@ -20,7 +21,8 @@ use super::topics::{encoded, route};
 use crate::cache::{AdminResponseCacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
 
-/// The history of a group with these responses of all masters; empty if one is missing.
+/// Records the responses of all masters in the history of a group, and returns that history. It is
+/// empty if a response is missing.
 fn history(
     cache: &AdminResponseCacheReader,
     group: &str,
@@ -28,7 +30,7 @@ fn history(
 ) -> ConsumerGroupHistory {
     let reports: Option<Vec<_>> = progress
         .iter()
-        .map(|known| Some((known.fetched_at_ms, &known.value.as_ref()?.stats)))
+        .map(|response| Some((response.fetched_at_ms, &response.value.as_ref()?.stats)))
         .collect();
     let history = reports.map(|reports| cache.with_history(group, &reports, Clone::clone));
     history.unwrap_or_default()
@@ -37,14 +39,16 @@ fn history(
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let (names, missing) = match cache.groups().await {
-        Ok(found) => found,
-        Err(why) => return ConsolePageError::offline(why).show(&visit),
+        Ok(listing) => listing,
+        Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
-    let all = !visit.get("all").is_empty();
+
+    let shows_all = !visit.get("all").is_empty();
     let names = names
         .into_iter()
-        .filter(|name| all || !is_system_group(name));
+        .filter(|name| shows_all || !is_system_group(name));
     let paged = visit.paginate(names);
+
     let masters = cache.masters().await.unwrap_or_default();
     let rows = paged.names.iter().map(async |name| {
         let progress = join_all(
@@ -59,27 +63,32 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
         );
         let (progress, members, dead_letters) =
             futures::join!(progress, members, cache.dead_letters(name));
-        let connections: Option<Vec<_>> =
-            members.iter().map(|known| known.value.as_deref()).collect();
-        let clients = connections.map(|connections| {
+
+        let connections: Option<Vec<_>> = members
+            .iter()
+            .map(|response| response.value.as_deref())
+            .collect();
+        let client_count = connections.map(|connections| {
             connections
                 .into_iter()
                 .flatten()
-                .flat_map(|c| &c.connection_set)
+                .flat_map(|connection| &connection.connection_set)
                 .map(|client| &client.client_id)
                 .collect::<BTreeSet<_>>()
                 .len()
         });
+
         let progress: Vec<_> = progress.iter().collect();
         let rates = history(&cache, name, &progress).trend();
         groups::ConsumerGroupRow {
             name: name.clone(),
-            members: clients,
+            members: client_count,
             is_failing: rates.is_failing(dead_letters, crate::cache::now_ms()),
             lag: groups::lag(&progress, rates),
             rates,
         }
     });
+
     let page = groups::ConsumerGroupListPage {
         groups: join_all(rows).await,
         missing,
@@ -88,20 +97,54 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     visit.show("groups.html", &page)
 }
 
+/// Adds the responses of one master to `snapshot`, whose `queue_progress` must be complete already.
+fn add_broker_responses(
+    snapshot: &mut ConsumerGroupBrokerReports,
+    broker: &str,
+    progress: &CachedAdminResponse<BrokerConsumeProgress>,
+    members: &CachedAdminResponse<Option<ConsumerConnection>>,
+    config: &CachedAdminResponse<Option<SubscriptionGroupConfig>>,
+) {
+    // Without queues, only the settings say whether the group exists.
+    let is_existence_unknown =
+        snapshot.queue_progress.is_empty() && config.value.is_none() && !config.is_refused();
+    match progress.value.as_deref() {
+        Some(_) if is_existence_unknown => snapshot.unresponsive_brokers.add(broker, false),
+        Some(progress) => snapshot.stats.push(progress.stats.clone()),
+        None => snapshot
+            .unresponsive_brokers
+            .add(broker, progress.is_refused()),
+    }
+
+    if let Some(members) = members.value.as_deref() {
+        snapshot
+            .connections_by_broker
+            .insert(broker.to_owned(), members.clone());
+    }
+    if let Some(Some(config)) = config.value.as_deref() {
+        snapshot
+            .config_by_broker
+            .insert(broker.to_owned(), config.clone());
+    }
+}
+
+/// Collects the data of a group's detail page.
 async fn page(
     cache: &AdminResponseCacheReader,
     name: &str,
 ) -> Result<groups::ConsumerGroupDetailPage, ConsolePageError> {
     check_name(name)?;
     let masters = cache.masters().await.map_err(ConsolePageError::offline)?;
-    let each = masters.iter().map(async |(_, address)| {
+
+    let requests = masters.iter().map(async |(_, address)| {
         futures::join!(
             cache.progress(address, name, DETAIL_TTL),
             cache.members(address, name, DETAIL_TTL),
             cache.group_config(address, name),
         )
     });
-    let (responses, dead_letters) = futures::join!(join_all(each), cache.dead_letters(name));
+    let (responses, dead_letters) = futures::join!(join_all(requests), cache.dead_letters(name));
+
     let progress: Vec<_> = responses.iter().map(|(progress, ..)| progress).collect();
     let mut snapshot = ConsumerGroupBrokerReports {
         queue_progress: groups::queues(progress.iter().copied()),
@@ -110,32 +153,10 @@ async fn page(
         ..ConsumerGroupBrokerReports::default()
     };
     for ((broker, address), (progress, members, config)) in masters.into_iter().zip(&responses) {
-        match progress.value.as_deref() {
-            // Without queues, only the settings say whether the group exists.
-            Some(_)
-                if snapshot.queue_progress.is_empty()
-                    && config.value.is_none()
-                    && !config.is_refused() =>
-            {
-                snapshot.unresponsive_brokers.add(&broker, false);
-            }
-            Some(progress) => snapshot.stats.push(progress.stats.clone()),
-            None => snapshot
-                .unresponsive_brokers
-                .add(&broker, progress.is_refused()),
-        }
-        if let Some(members) = members.value.as_deref() {
-            snapshot
-                .connections_by_broker
-                .insert(broker.clone(), members.clone());
-        }
-        if let Some(Some(config)) = config.value.as_deref() {
-            snapshot
-                .config_by_broker
-                .insert(broker.clone(), config.clone());
-        }
+        add_broker_responses(&mut snapshot, &broker, progress, members, config);
         snapshot.master_address_by_broker.insert(broker, address);
     }
+
     let group = snapshot
         .describe(
             |broker, client| async move {
@@ -151,10 +172,11 @@ async fn page(
         .ok_or_else(|| {
             ConsolePageError::not_found(format!("No broker has the consumer group {name}."))
         })?;
+
     let lag = groups::lag(&progress, group.rates);
     Ok(groups::ConsumerGroupDetailPage {
         name: name.to_owned(),
-        trend: cache.trend(name.to_owned(), lag.lag),
+        trend: cache.record_trend_sample(name.to_owned(), lag.lag),
         lag,
         group,
     })
@@ -199,28 +221,32 @@ pub(super) async fn preview_reset(
     visit: ConsoleRequestContext,
 ) -> Response {
     let cache = visit.cluster.reader();
-    let known = match page(&cache, &group).await {
+    let description = match page(&cache, &group).await {
         Ok(page) => page.group,
         Err(problem) => return problem.show(&visit),
     };
-    let topics: BTreeSet<String> = known
+
+    // Read the form. The default topic is the group's first one that is not a retry topic.
+    let topics: BTreeSet<String> = description
         .queues
         .iter()
         .map(|queue| queue.queue.topic.clone())
         .collect();
-    let first = || {
+    let default_topic = || {
         topics
             .iter()
             .find(|topic| !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
     };
     let topic = match visit.get("topic") {
-        "" => first().cloned().unwrap_or_default(),
-        chosen => chosen.to_owned(),
+        "" => default_topic().cloned().unwrap_or_default(),
+        chosen_topic => chosen_topic.to_owned(),
     };
     let to = match visit.get("to") {
         "time" => visit.get("time"),
         to => to,
     };
+
+    // Until a topic and a target are chosen, the page shows only the form.
     let mut preview = OffsetResetPreviewPage {
         group: group.clone(),
         topics: topics.into_iter().collect(),
@@ -230,26 +256,30 @@ pub(super) async fn preview_reset(
         steps: Vec::new(),
         skipped: 0,
         repeated: 0,
-        online: known.members.is_some_and(|members| !members.is_empty()),
+        online: description
+            .members
+            .is_some_and(|members| !members.is_empty()),
     };
     if to.is_empty() || topic.is_empty() {
         return visit.show("reset.html", &preview);
     }
-    let Some(place) = reset_target(to, visit.locale()) else {
+
+    let Some(target) = reset_target(to, visit.locale()) else {
         return ConsolePageError::no_time().show(&visit);
     };
     // A relative time must not move between the preview and the reset.
-    if let OffsetResetTarget::Time(ms) = place {
+    if let OffsetResetTarget::Time(ms) = target {
         preview.to = ms.to_string();
         preview.to_ms = Some(ms);
     }
+
     let route = match route(&cache, &topic).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&visit),
     };
     let admin = visit.cluster.admin();
     match admin
-        .preview_reset(&route, &group, topic.as_str(), place)
+        .preview_reset(&route, &group, topic.as_str(), target)
         .await
     {
         Ok(steps) => {
@@ -265,25 +295,26 @@ pub(super) async fn preview_reset(
 pub(super) async fn reset(Path(group): Path<String>, change: ClusterChangeFormRequest) -> Response {
     let topic = change.get("topic");
     let visit = &change.context;
-    let Some(place) = reset_target(change.get("to"), visit.locale()) else {
+    let Some(reset_position) = reset_target(change.get("to"), visit.locale()) else {
         return ConsolePageError::no_time().show(visit);
     };
+
     let cache = change.reader();
-    let route = match check_name(&group) {
-        Ok(()) => route(&cache, topic).await,
-        Err(problem) => Err(problem),
-    };
-    let route = match route {
+    if let Err(problem) = check_name(&group) {
+        return problem.show(visit);
+    }
+    let route = match route(&cache, topic).await {
         Ok(route) => route,
         Err(problem) => return problem.show(visit),
     };
     if let Err(error) = require_masters(&route.broker_datas) {
         return ConsolePageError::bad_gateway(error).show(visit);
     }
+
     let admin = visit.cluster.admin();
     let mut results = Vec::new();
     for (broker, outcome) in admin
-        .reset_offsets(&route, &group, topic, place, true)
+        .reset_offsets(&route, &group, topic, reset_position, true)
         .await
     {
         match outcome {
@@ -297,6 +328,7 @@ pub(super) async fn reset(Path(group): Path<String>, change: ClusterChangeFormRe
             Err(error) => results.push(PerTargetChangeOutcome::new(broker, Err(error))),
         }
     }
+
     visit.cluster.invalidate(&group);
     change.results(&ClusterChangeResultsPage::new(
         "Reset offsets",

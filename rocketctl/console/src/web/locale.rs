@@ -1,7 +1,7 @@
-//! Languages, numbers and times, as filters of the templates.
+//! Template filters that translate texts and format numbers and times.
 //!
-//! Templates and page models have English text. `|t` looks it up in `chinese.txt`, which has an
-//! English line and its translation in turn.
+//! Templates and page models contain English text. The `|t` filter looks it up in `chinese.txt`, in
+//! which each English line is followed by its translation.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -30,16 +30,17 @@ static CHINESE: LazyLock<HashMap<&'static str, &'static str>> = LazyLock::new(||
 });
 
 impl ConsoleLanguage {
-    /// The first known language of a list such as `fr, zh-CN;q=0.8, en`.
-    pub(super) fn choose(wanted: &str) -> Self {
-        let known = wanted
+    /// Returns the first supported language in a list such as `fr, zh-CN;q=0.8, en`, or English if
+    /// there is none.
+    pub(super) fn choose(preferences: &str) -> Self {
+        let supported = preferences
             .split(',')
             .find_map(|part| match part.trim().get(..2)? {
                 "zh" => Some(Self::Chinese),
                 "en" => Some(Self::English),
                 _ => None,
             });
-        known.unwrap_or(Self::English)
+        supported.unwrap_or(Self::English)
     }
 
     pub(super) fn code(self) -> &'static str {
@@ -57,7 +58,7 @@ impl ConsoleLanguage {
     }
 }
 
-/// Who reads the page, and when.
+/// The language and time zone of the user who views a page, and the time of the request.
 #[derive(Clone, Debug)]
 pub(super) struct DisplayLocale {
     pub(super) language: ConsoleLanguage,
@@ -65,14 +66,16 @@ pub(super) struct DisplayLocale {
     pub(super) now_ms: i64,
 }
 
-/// Shown for everything that no server has answered yet.
-fn unknown(reader: &DisplayLocale) -> Value {
-    let why = reader.language.translate("not known");
-    Value::from_safe_string(format!(r#"<span class="unknown" title="{why}">?</span>"#))
+/// Returns the placeholder that is shown for a value that no server has reported yet.
+fn unknown(locale: &DisplayLocale) -> Value {
+    let tooltip = locale.language.translate("not known");
+    Value::from_safe_string(format!(
+        r#"<span class="unknown" title="{tooltip}">?</span>"#
+    ))
 }
 
-/// Digits in groups of three. The whole number is shown, however long it is.
-fn grouped(number: i128) -> String {
+/// Formats a number with its digits in groups of three. Long numbers are never abbreviated.
+fn group_digits(number: i128) -> String {
     let digits = number.unsigned_abs().to_string();
     let mut text = String::new();
     if number < 0 {
@@ -87,43 +90,51 @@ fn grouped(number: i128) -> String {
     text
 }
 
-fn rounded(number: f64) -> String {
+/// Formats a rate, with one decimal if its magnitude is below 10 and it is not zero.
+fn format_rate(number: f64) -> String {
     if number != 0.0 && number.abs() < 10.0 {
         format!("{number:.1}").replace('-', "−")
     } else {
-        grouped(number.round() as i128)
+        group_digits(number.round() as i128)
     }
 }
 
-fn bytes(number: f64) -> String {
+/// Formats a size in the largest binary unit that fits, such as `1.5 KiB`.
+fn format_bytes(bytes: f64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut number = number;
+
+    let mut size = bytes;
     let mut unit = 0;
-    while number >= 1024.0 && unit + 1 < UNITS.len() {
-        (number, unit) = (number / 1024.0, unit + 1);
+    while size >= 1024.0 && unit + 1 < UNITS.len() {
+        size /= 1024.0;
+        unit += 1;
     }
-    if unit == 0 || number >= 100.0 {
-        format!("{number:.0} {}", UNITS[unit])
+
+    if unit == 0 || size >= 100.0 {
+        format!("{size:.0} {}", UNITS[unit])
     } else {
-        format!("{number:.1} {}", UNITS[unit])
+        format!("{size:.1} {}", UNITS[unit])
     }
 }
 
-/// The points of a trend for a line in SVG, 240 wide and 40 high. The lowest value is 0.
-fn line(points: &Value) -> Option<String> {
-    let pair = |point: Value| -> Option<(f64, f64)> {
-        let part = |index: usize| f64::try_from(point.get_item_by_index(index).ok()?).ok();
+/// Converts the `(time, value)` samples of a trend to the points of an SVG line that is 240 wide
+/// and 40 high. The vertical axis starts at 0.
+fn svg_points(trend: &Value) -> Option<String> {
+    let parse_sample = |sample: Value| -> Option<(f64, f64)> {
+        let part = |index: usize| f64::try_from(sample.get_item_by_index(index).ok()?).ok();
         Some((part(0)?, part(1)?))
     };
-    let points: Vec<(f64, f64)> = points.try_iter().ok()?.filter_map(pair).collect();
-    let first = points.first()?.0;
-    let last = points.last()?.0;
-    let most = points.iter().map(|point| point.1).fold(1.0, f64::max);
-    let place = |(at, value): &(f64, f64)| {
-        let x = (at - first) / (last - first).max(1.0) * 240.0;
-        format!("{x:.1},{:.1}", 39.0 - value / most * 38.0)
+    let samples: Vec<(f64, f64)> = trend.try_iter().ok()?.filter_map(parse_sample).collect();
+
+    let first_time = samples.first()?.0;
+    let last_time = samples.last()?.0;
+    let max_value = samples.iter().map(|sample| sample.1).fold(1.0, f64::max);
+
+    let to_point = |(time, value): &(f64, f64)| {
+        let x = (time - first_time) / (last_time - first_time).max(1.0) * 240.0;
+        format!("{x:.1},{:.1}", 39.0 - value / max_value * 38.0)
     };
-    Some(points.iter().map(place).collect::<Vec<_>>().join(" "))
+    Some(samples.iter().map(to_point).collect::<Vec<_>>().join(" "))
 }
 
 impl DisplayLocale {
@@ -137,7 +148,7 @@ impl DisplayLocale {
         }
     }
 
-    /// Two units at most, such as `3 h 5 min`.
+    /// Formats a duration with at most two units, such as `3 h 5 min`.
     fn span(&self, ms: i64) -> String {
         const UNITS: [(i64, &str); 4] = [
             (86_400, "{} d"),
@@ -145,19 +156,21 @@ impl DisplayLocale {
             (60, "{} min"),
             (1, "{} s"),
         ];
+
         let mut seconds = ms.max(0) / 1000;
         if seconds == 0 {
             return format!("{} ms", ms.max(0));
         }
+
         let mut parts = Vec::new();
-        for (size, unit) in UNITS {
-            if seconds >= size && parts.len() < 2 {
+        for (unit_seconds, unit) in UNITS {
+            if seconds >= unit_seconds && parts.len() < 2 {
                 let text = self.language.translate(unit);
-                parts.push(text.replace("{}", &(seconds / size).to_string()));
+                parts.push(text.replace("{}", &(seconds / unit_seconds).to_string()));
             } else if !parts.is_empty() {
                 break;
             }
-            seconds %= size;
+            seconds %= unit_seconds;
         }
         parts.join(" ")
     }
@@ -171,42 +184,53 @@ impl DisplayLocale {
         )
     }
 
+    /// Formats a time relative to now, such as `16 min ago`.
     fn ago(&self, ms: i64) -> String {
-        let text = |text| self.language.translate(text);
+        let translate = |text| self.language.translate(text);
         match self.now_ms - ms {
-            since if since < -1_000 => text("in {}").replace("{}", &self.span(-since)),
-            since if since < 2_000 => text("just now").to_owned(),
-            since => {
-                // The larger unit is enough.
-                let span = self.span(since);
+            elapsed_ms if elapsed_ms < -1_000 => {
+                translate("in {}").replace("{}", &self.span(-elapsed_ms))
+            }
+            elapsed_ms if elapsed_ms < 2_000 => translate("just now").to_owned(),
+            elapsed_ms => {
+                // Show only the larger unit, which is the first two words of the span.
+                let span = self.span(elapsed_ms);
                 let mut words = span.split(' ');
-                let first: Vec<&str> = words.by_ref().take(2).collect();
-                text("{} ago").replace("{}", &first.join(" "))
+                let larger_unit: Vec<&str> = words.by_ref().take(2).collect();
+                translate("{} ago").replace("{}", &larger_unit.join(" "))
             }
         }
     }
 
-    /// Reads a time: milliseconds since 1970, a date with or without time in the reader's zone,
-    /// `now`, or `-30m`.
+    /// Parses a time and returns it in milliseconds since 1970.
+    ///
+    /// Accepts milliseconds since 1970, a date with an optional time in the user's time zone,
+    /// `now`, or a relative time such as `-30m`.
     pub(super) fn parse(&self, text: &str) -> Option<i64> {
         if text == "now" {
             return Some(self.now_ms);
         }
+
         if let Some(past) = text.strip_prefix('-') {
             let (number, unit) = past.split_at_checked(past.len().checked_sub(1)?)?;
-            let seconds = match unit {
+            let unit_seconds = match unit {
                 "s" => 1,
                 "m" => 60,
                 "h" => 3_600,
                 "d" => 86_400,
                 _ => return None,
             };
-            let past = number.parse::<i64>().ok()?.checked_mul(seconds * 1000)?;
-            return self.now_ms.checked_sub(past);
+            let past_ms = number
+                .parse::<i64>()
+                .ok()?
+                .checked_mul(unit_seconds * 1000)?;
+            return self.now_ms.checked_sub(past_ms);
         }
+
         if let Ok(ms) = text.parse::<i64>() {
             return Some(ms);
         }
+
         let time: DateTime = text.replace(' ', "T").parse().ok()?;
         Some(
             time.to_zoned(self.zone.clone())
@@ -216,50 +240,55 @@ impl DisplayLocale {
         )
     }
 
+    /// Adds the filters of this locale to `templates`.
     pub(super) fn add_to(&self, templates: &mut Environment<'static>) {
+        // `t` translates a text, and then replaces each `{}` with the next of `values`.
         let language = self.language;
-        // Further values replace each `{}` in turn.
         templates.add_filter("t", move |text: String, values: Option<Vec<String>>| {
-            let mut text = language.translate(&text).to_owned();
+            let mut translation = language.translate(&text).to_owned();
             for value in values.into_iter().flatten() {
-                text = text.replacen("{}", &value.replace("{}", "{ }"), 1);
+                translation = translation.replacen("{}", &value.replace("{}", "{ }"), 1);
             }
-            text
+            translation
         });
-        let mut add = |name: &'static str, show: fn(&Self, &Value) -> Option<Value>| {
-            let reader = self.clone();
+
+        // The other filters show a placeholder if the value is missing or cannot be formatted.
+        let mut add = |name: &'static str, format: fn(&Self, &Value) -> Option<Value>| {
+            let locale = self.clone();
             templates.add_filter(name, move |value: Value| {
-                let known = !matches!(value.kind(), ValueKind::None | ValueKind::Undefined);
-                known
-                    .then(|| show(&reader, &value))
-                    .flatten()
-                    .unwrap_or_else(|| unknown(&reader))
+                let formatted = match value.kind() {
+                    ValueKind::None | ValueKind::Undefined => None,
+                    _ => format(&locale, &value),
+                };
+                formatted.unwrap_or_else(|| unknown(&locale))
             });
         };
+
         add("num", |_, value| {
-            Some(grouped(i128::try_from(value.clone()).ok()?).into())
+            Some(group_digits(i128::try_from(value.clone()).ok()?).into())
         });
         add("rate", |_, value| {
-            Some(rounded(f64::try_from(value.clone()).ok()?).into())
+            Some(format_rate(f64::try_from(value.clone()).ok()?).into())
         });
         add("bytes", |_, value| {
-            Some(bytes(f64::try_from(value.clone()).ok()?).into())
+            Some(format_bytes(f64::try_from(value.clone()).ok()?).into())
         });
         add("percent", |_, value| {
             Some(format!("{:.0} %", f64::try_from(value.clone()).ok()? * 100.0).into())
         });
-        add("span", |reader, value| {
-            Some(reader.span(i64::try_from(value.clone()).ok()?).into())
+        add("span", |locale, value| {
+            Some(locale.span(i64::try_from(value.clone()).ok()?).into())
         });
-        add("exact", |reader, value| {
-            Some(reader.exact(i64::try_from(value.clone()).ok()?)?.into())
+        add("exact", |locale, value| {
+            Some(locale.exact(i64::try_from(value.clone()).ok()?)?.into())
         });
-        add("line", |_, value| Some(line(value)?.into()));
-        // Both forms side by side: how long ago, and when.
-        add("when", |reader, value| {
+        add("line", |_, value| Some(svg_points(value)?.into()));
+
+        // `when` shows the relative time and the exact time side by side.
+        add("when", |locale, value| {
             let ms = i64::try_from(value.clone()).ok()?;
-            let ago = reader.ago(ms);
-            let exact = reader.exact(ms)?;
+            let ago = locale.ago(ms);
+            let exact = locale.exact(ms)?;
             Some(Value::from_safe_string(format!(
                 r#"<span class="when">{ago} <time>{exact}</time></span>"#
             )))

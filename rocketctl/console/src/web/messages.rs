@@ -26,160 +26,168 @@ use crate::pages::messages::{
     self, LIMITS, MAX_DISPLAY_BYTES, MessageSearchResults, STREAMING_LIMITS,
 };
 
-/// Fields of the form that a kept search has. A relative time such as -1h stays relative.
+/// The form fields that a saved search stores. A relative time such as `-1h` stays relative.
 const SEARCH_FIELDS: [&str; 6] = ["topic", "id", "tag", "text", "from", "to"];
-/// Longest name of a kept search, in characters.
+/// The maximum length of the name of a saved search, in characters.
 const MAX_NAME: usize = 64;
-/// Most trace messages that the page of a message reads, and most records that it shows.
+/// The maximum number of trace messages that a message's page reads.
 const MAX_TRACE_MESSAGES: i32 = 64;
+/// The maximum number of trace records that a message's page shows.
 const MAX_TRACE_RECORDS: usize = 256;
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct MessageSearchPage {
     topic: String,
-    /// Whether something was searched for.
+    /// Whether a search was run, as opposed to showing only the empty form.
     done: bool,
-    /// Whether the messages are sent as they are found.
+    /// Whether the messages are streamed to the browser as they are found.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     streams: bool,
-    /// Searches that somebody has kept: names, and the parameters of this page.
+    /// The saved searches: the query string of this page, by the name of the search.
     kept: BTreeMap<String, String>,
     #[serde(flatten)]
     found: MessageSearchResults,
 }
 
-/// Reads the newest messages as the parameters of the page say.
+/// Finds the newest messages that match the query parameters of the request.
 pub(super) async fn find(
     visit: &ConsoleRequestContext,
     route: &TopicRouteData,
     topic: &str,
 ) -> Result<MessageSearchResults, ConsolePageError> {
-    let wanted = search_criteria(visit)?;
+    let criteria = search_criteria(visit)?;
     let admin = visit.cluster.admin();
     let search =
-        RunningMessageSearch::begin(admin, route, topic, wanted, LIMITS, messages::row).await;
+        RunningMessageSearch::begin(admin, route, topic, criteria, LIMITS, messages::row).await;
     Ok(search.finish(admin).await)
 }
 
 fn search_criteria(
     visit: &ConsoleRequestContext,
 ) -> Result<MessageSearchCriteria, ConsolePageError> {
-    let time = |name: &str, otherwise: i64| match visit.get(name) {
-        "" => Ok(otherwise),
+    let time_param = |name: &str, default_ms: i64| match visit.get(name) {
+        "" => Ok(default_ms),
         text => visit
             .locale()
             .parse(text)
             .ok_or_else(ConsolePageError::no_time),
     };
+    let from_ms = time_param("from", 0)?;
+    let to_ms = match visit.number("before") {
+        Some(before_ms) => before_ms,
+        None => time_param("to", i64::MAX)?,
+    };
+
     Ok(MessageSearchCriteria {
         tag: visit.get("tag").to_owned(),
         body_or_property_text: visit.get("text").to_owned(),
-        from_ms: time("from", 0)?,
-        to_ms: visit
-            .number("before")
-            .map_or_else(|| time("to", i64::MAX), Ok)?,
+        from_ms,
+        to_ms,
         already_read_count_at_to_ms: visit.number("skip").unwrap_or(0),
     })
 }
 
 pub(super) async fn search(visit: ConsoleRequestContext) -> Response {
     let topic = visit.get("topic").to_owned();
-    let kept = visit.cluster.reader().saved_searches().await.value;
-    let kept = kept.map(|kept| BTreeMap::clone(&kept)).unwrap_or_default();
+    let saved_searches = visit.cluster.reader().saved_searches().await.value;
+    let mut page = MessageSearchPage {
+        kept: saved_searches.as_deref().cloned().unwrap_or_default(),
+        ..MessageSearchPage::default()
+    };
     if topic.is_empty() {
-        let page = MessageSearchPage {
-            kept,
-            ..MessageSearchPage::default()
-        };
         return visit.show("messages.html", &page);
     }
+
     let route = match route(&visit.cluster.reader(), &topic).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&visit),
     };
-    let found = match visit.get("id") {
-        "" if !visit.is_json() => {
-            return match search_criteria(&visit) {
-                Ok(wanted) => {
-                    let page = MessageSearchPage {
-                        streams: true,
-                        done: true,
-                        topic,
-                        kept,
-                        found: MessageSearchResults::default(),
-                    };
-                    stream_results(visit, &route, page, wanted)
-                }
-                Err(problem) => problem.show(&visit),
-            };
-        }
-        "" => find(&visit, &route, &topic).await,
-        id => Ok(visit
-            .cluster
-            .admin()
-            .look_up(&route, &topic, id, LIMITS.max_matches, messages::row)
-            .await),
-    };
-    match found {
-        Ok(found) => visit.show(
-            "messages.html",
-            &MessageSearchPage {
-                topic,
-                done: true,
-                kept,
-                found,
-                streams: false,
-            },
-        ),
+    page.topic = topic;
+    page.done = true;
+
+    let message_id = visit.get("id");
+    if !message_id.is_empty() {
+        let admin = visit.cluster.admin();
+        page.found = admin
+            .look_up(
+                &route,
+                &page.topic,
+                message_id,
+                LIMITS.max_matches,
+                messages::row,
+            )
+            .await;
+        return visit.show("messages.html", &page);
+    }
+
+    // A script gets all results at once.
+    if visit.is_json() {
+        page.found = match find(&visit, &route, &page.topic).await {
+            Ok(results) => results,
+            Err(problem) => return problem.show(&visit),
+        };
+        return visit.show("messages.html", &page);
+    }
+
+    // A browser gets the results as they are found.
+    page.streams = true;
+    match search_criteria(&visit) {
+        Ok(criteria) => stream_results(visit, &route, page, criteria),
         Err(problem) => problem.show(&visit),
     }
 }
 
-/// Keeps the search of this page for all users under a name, or forgets the one with this name.
+/// Saves the search in the form under a name, for all users. If the form has no topic, deletes the
+/// saved search with that name instead.
 pub(super) async fn save_search(change: ClusterChangeFormRequest) -> Response {
     let name = change.get("name");
     if name.is_empty() || name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
         let why = "A name has 1 to 64 characters.";
         return ConsolePageError::bad_request(why).show(&change.context);
     }
+
     let admin = change.context.cluster.admin();
-    let query: BTreeMap<_, _> = SEARCH_FIELDS
+    let fields: BTreeMap<_, _> = SEARCH_FIELDS
         .iter()
         .map(|field| (*field, change.get(field)))
         .filter(|(_, value)| !value.is_empty())
         .collect();
-    let done = if query.contains_key("topic") {
+    let result = if fields.contains_key("topic") {
         let query = form_urlencoded::Serializer::new(String::new())
-            .extend_pairs(&query)
+            .extend_pairs(&fields)
             .finish();
         admin.put_kv(SEARCHES, name, &query).await
     } else {
         admin.delete_kv(SEARCHES, name).await
     };
     change.context.cluster.invalidate("");
-    match done {
+
+    match result {
         Ok(()) => change.context.redirect(change.get("back")),
         Err(error) => ConsolePageError::offline(ClusterUnavailable::RequestFailed(error.into()))
             .show(&change.context),
     }
 }
 
-/// Sends the page while the search goes on: its beginning, then the messages as they are found with
-/// the number of those that were read, and its end. When the browser stops loading, the search is
-/// dropped.
+/// Streams the page while the search runs.
+///
+/// The top of the page is sent first, then the messages as they are found, along with the number of
+/// messages read so far, and finally the rest of the page. The search is cancelled when the browser
+/// stops loading.
 fn stream_results(
     context: ConsoleRequestContext,
     route: &TopicRouteData,
     page: MessageSearchPage,
     criteria: MessageSearchCriteria,
 ) -> Response {
-    let begin = match context.render("messages.html", &page) {
+    let page_top = match context.render("messages.html", &page) {
         Ok(text) => text.split(MORE).next().unwrap_or_default().to_owned(),
         Err(error) => return internal_error(&error),
     };
     let headers = context.headers();
-    let running = StreamingMessageSearch {
+
+    let search = StreamingMessageSearch {
         route: route.clone(),
         criteria,
         search: None,
@@ -187,16 +195,17 @@ fn stream_results(
         page,
         context,
     };
-    let parts = stream::unfold(Some(running), async |state| Some(state?.next().await));
-    let parts = stream::once(future::ready(begin)).chain(parts);
-    let body = Body::from_stream(parts.map(Ok::<_, Infallible>));
+
+    let chunks = stream::unfold(Some(search), async |state| Some(state?.next().await));
+    let whole_page = stream::once(future::ready(page_top)).chain(chunks);
+    let body = Body::from_stream(whole_page.map(Ok::<_, Infallible>));
     (headers, body).into_response()
 }
 
-/// Where the messages go in the page.
+/// The marker in `messages.html` at which streamed messages are inserted.
 const MORE: &str = "<!-- more -->";
 
-/// A search whose page is being sent.
+/// A running search whose results are being streamed to the browser.
 struct StreamingMessageSearch {
     context: ConsoleRequestContext,
     page: MessageSearchPage,
@@ -206,7 +215,7 @@ struct StreamingMessageSearch {
     streamed_message_count: usize,
 }
 
-/// What was found since the last part of the page.
+/// The messages that were found since the previous chunk of the page was sent.
 #[derive(Serialize)]
 struct MessageSearchPageChunk<'a> {
     messages: &'a [messages::MessageRow],
@@ -215,76 +224,93 @@ struct MessageSearchPageChunk<'a> {
 }
 
 impl StreamingMessageSearch {
-    /// The next part of the page, and the search if it goes on.
+    /// Returns the next chunk of the page, and `self` unless this chunk is the last.
     async fn next(mut self) -> (String, Option<Self>) {
-        let admin = self.context.cluster.admin();
-        let ends = match &mut self.search {
-            Some(search) => !search.advance(admin).await,
-            None => {
-                let wanted = self.criteria.clone();
-                let begun = RunningMessageSearch::begin(
-                    admin,
-                    &self.route,
-                    &self.page.topic,
-                    wanted,
-                    STREAMING_LIMITS,
-                    messages::row,
-                );
-                self.search = Some(begun.await);
-                false
-            }
-        };
-        let found = self.search.as_ref().map(|search| &search.results);
-        let messages = found.map_or(&[][..], |found| &found.messages);
-        let news = MessageSearchPageChunk {
+        let is_finished = self.advance().await;
+
+        let results = self.search.as_ref().map(|search| &search.results);
+        let messages = results.map_or(&[][..], |results| &results.messages);
+        let chunk = MessageSearchPageChunk {
             messages: messages
                 .get(self.streamed_message_count..)
                 .unwrap_or_default(),
-            read: found.map_or(0, |found| found.read),
-            ends,
+            read: results.map_or(0, |results| results.read),
+            ends: is_finished,
         };
-        let mut part = self.context.render("found.html", &news);
+        let mut rendered = self.context.render("found.html", &chunk);
         self.streamed_message_count = messages.len();
-        if ends {
-            self.page.found = self
-                .search
-                .take()
-                .map(|search| search.results)
-                .unwrap_or_default();
-            let whole = self.context.render("messages.html", &self.page);
-            part = part.and_then(|part| {
-                let whole = whole?;
-                Ok(part + whole.split(MORE).nth(1).unwrap_or_default())
-            });
+
+        if is_finished {
+            let page_bottom = self.render_page_bottom();
+            rendered = rendered.and_then(|html| Ok(html + page_bottom?.as_str()));
         }
-        match part {
-            Ok(part) => (part, (!ends).then_some(self)),
+
+        match rendered {
+            Ok(html) => (html, (!is_finished).then_some(self)),
             Err(error) => {
-                tracing::error!("a page cannot be shown to its end: {error:?}");
+                tracing::error!("cannot render the rest of a streamed page: {error:?}");
                 (String::new(), None)
             }
         }
     }
+
+    /// Starts the search, or runs its next step. Returns whether the search is finished.
+    async fn advance(&mut self) -> bool {
+        let admin = self.context.cluster.admin();
+        if let Some(search) = &mut self.search {
+            return !search.advance(admin).await;
+        }
+
+        let search = RunningMessageSearch::begin(
+            admin,
+            &self.route,
+            &self.page.topic,
+            self.criteria.clone(),
+            STREAMING_LIMITS,
+            messages::row,
+        )
+        .await;
+        self.search = Some(search);
+        false
+    }
+
+    /// Moves the final results into the page, and renders the part of it after [`MORE`].
+    fn render_page_bottom(&mut self) -> Result<String, minijinja::Error> {
+        self.page.found = self
+            .search
+            .take()
+            .map(|search| search.results)
+            .unwrap_or_default();
+
+        let html = self.context.render("messages.html", &self.page)?;
+        Ok(html.split(MORE).nth(1).unwrap_or_default().to_owned())
+    }
 }
 
+/// The topic, broker name, queue id and queue offset in the URL of a message.
 type MessageDetailPathParams = Path<(String, String, i32, i64)>;
 
-/// The message at a place in a queue.
+/// Reads the message at an offset of a queue, and returns it with the route of its topic.
 pub(super) async fn read(
     visit: &ConsoleRequestContext,
     cache: &AdminResponseCacheReader,
     (topic, broker, queue, offset): &(String, String, i32, i64),
 ) -> Result<(TopicRouteData, MessageExt), ConsolePageError> {
     let route = route(cache, topic).await?;
-    let message = visit.cluster.admin().message_at(&route, &MessageQueue::new(topic, broker, *queue), *offset).await.map_err(ConsolePageError::bad_gateway)?.ok_or_else(|| {
-        ConsolePageError::not_found(
+    let message_queue = MessageQueue::new(topic, broker, *queue);
+    let admin = visit.cluster.admin();
+    let response = admin.message_at(&route, &message_queue, *offset).await;
+
+    let Some(message) = response.map_err(ConsolePageError::bad_gateway)? else {
+        return Err(ConsolePageError::not_found(
             "There is no such message. It may be deleted, as it was older than the retention time.",
-        )
-    })?;
+        ));
+    };
     Ok((route, message))
 }
 
-/// See [`messages::MessageDetailPage::trace`]. `broker` is the address of the message's broker.
+/// Returns the trace records of the message `id`, for [`messages::MessageDetailPage::trace`].
+/// `broker` is the address of the broker that stores the message.
 async fn trace(
     visit: &ConsoleRequestContext,
     cache: &AdminResponseCacheReader,
@@ -292,46 +318,52 @@ async fn trace(
     id: &str,
 ) -> Option<Vec<TraceRecord>> {
     let config = cache.broker_config(broker).await.value;
-    let named = config.as_ref().and_then(|all| all.get("msgTraceTopicName"));
-    let topic = named.map_or(TRACE_TOPIC, String::as_str);
-    let route = cache.route(topic).await.value?;
-    let Some(route) = &*route else {
+    let configured_topic = config
+        .as_ref()
+        .and_then(|values| values.get("msgTraceTopicName"));
+    let topic = configured_topic.map_or(TRACE_TOPIC, String::as_str);
+    let route_response = cache.route(topic).await.value?;
+    let Some(route) = &*route_response else {
         return Some(Vec::new());
     };
+
     let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, id, MAX_TRACE_MESSAGES);
+    let admin = visit.cluster.admin();
+    let trace_messages = admin.query_topic(route, &query).await.ok()?;
+
     let mut records = Vec::new();
-    for message in visit
-        .cluster
-        .admin()
-        .query_topic(route, &query)
-        .await
-        .ok()?
-    {
+    for message in trace_messages {
         for mut record in message.trace_records(id) {
             record.time_ms.get_or_insert(message.born_timestamp);
             records.push(record);
         }
         records.truncate(MAX_TRACE_RECORDS);
     }
+
+    // Among records with the same time, the producer's record comes first.
     records.sort_by_key(|record| (record.time_ms, record.trace_type != TraceType::Pub));
     Some(records)
 }
 
 pub(super) async fn detail(
-    Path(place): MessageDetailPathParams,
+    Path(position): MessageDetailPathParams,
     visit: ConsoleRequestContext,
 ) -> Response {
     let cache = visit.cluster.reader();
-    let (route, message) = match read(&visit, &cache, &place).await {
-        Ok(found) => found,
+    let (route, message) = match read(&visit, &cache, &position).await {
+        Ok(route_and_message) => route_and_message,
         Err(problem) => return problem.show(&visit),
     };
-    let broker = &place.1;
+
+    let broker = &position.1;
     let address = select_broker_addr(&route, broker).unwrap_or_default();
     let admin = visit.cluster.admin();
-    let groups = admin.message_consumption(broker, &address, &message);
-    let trace = trace(&visit, &cache, &address, message.unique_id());
-    let (groups, trace) = future::join(groups, trace).await;
+    let (groups, trace) = future::join(
+        admin.message_consumption(broker, &address, &message),
+        trace(&visit, &cache, &address, message.unique_id()),
+    )
+    .await;
+
     let page = messages::MessageDetailPage {
         groups: groups.ok(),
         trace,
@@ -351,24 +383,29 @@ pub(super) async fn detail(
     visit.show("message.html", &page)
 }
 
-/// The whole body as a file.
+/// Responds with the whole body of a message, as a file to download.
 pub(super) async fn content(
-    Path(place): MessageDetailPathParams,
+    Path(position): MessageDetailPathParams,
     visit: ConsoleRequestContext,
 ) -> Response {
-    let message = match read(&visit, &visit.cluster.reader(), &place).await {
+    let message = match read(&visit, &visit.cluster.reader(), &position).await {
         Ok((_, message)) => message,
         Err(problem) => return problem.show(&visit),
     };
+
     let body = match message.content(MAX_CONTENT) {
         Ok(content) => content.into_owned(),
-        // Whoever can read it gets it as it is.
+        // A body that cannot be decompressed is served as it is stored.
         Err(_) => message.body.clone(),
     };
-    let name = format!("attachment; filename=\"message-{}-{}\"", place.2, place.3);
+
+    let disposition = format!(
+        "attachment; filename=\"message-{}-{}\"",
+        position.2, position.3
+    );
     let headers = [
         (CONTENT_TYPE, "application/octet-stream".to_owned()),
-        (CONTENT_DISPOSITION, name),
+        (CONTENT_DISPOSITION, disposition),
     ];
     (headers, body).into_response()
 }
@@ -423,7 +460,7 @@ mod tests {
             !page.contains("None.") && !page.contains("no timers"),
             "{page}"
         );
-        // Both sums, and the transactions of each broker.
+        // The two totals are unknown, and so is the transaction count of each of the two brokers.
         assert_eq!(page.matches(">?</span>").count(), 4, "{page}");
     }
 

@@ -1,6 +1,8 @@
-//! The web server. [`request_context`] knows what a browser wants, [`sign_in`] who uses it,
-//! [`change`] checks requests that change something, and [`locale`] has languages, numbers and
-//! times. The other modules have the pages.
+//! The console's web server.
+//!
+//! [`request_context`] extracts what a request asks for, [`sign_in`] and [`proxy`] authenticate the
+//! user, [`mutation`] checks requests that change the cluster, and [`locale`] translates texts and
+//! formats numbers and times. The other modules serve the pages.
 
 mod access;
 mod dead_letters;
@@ -19,7 +21,7 @@ mod topics;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,35 +46,36 @@ use self::request_context::{
 use self::sign_in::ConsoleSessionStore;
 use crate::cache::ClusterAdminResponseCache;
 
-/// No server of RocketMQ and none of ours uses this port. 8080 to 8082 belong to its proxy and its
-/// dashboard.
+/// The console's default port. No server of Apache RocketMQ or RocketCluster uses it, whereas 8080
+/// to 8082 belong to RocketMQ's proxy and dashboard.
 pub const DEFAULT_PORT: u16 = 8090;
 
-/// Limit of open connections; a browser opens up to six.
+/// The maximum number of open connections. One browser opens up to six.
 const MAX_CONNECTIONS: usize = 256;
-/// Limit of a form, which may contain a message to send.
+/// The maximum size of a form, which may contain a message to send.
 const MAX_FORM_BYTES: usize = 2 << 20;
-/// Limit of the forms that need no session.
+/// The maximum size of the sign-in and sign-out forms, which are accepted without a session.
 const MAX_SIGN_IN_FORM_BYTES: usize = 16 << 10;
 
-/// What the console may do.
+/// The configuration of the console.
 #[derive(Clone, Debug, Default)]
 pub struct ConsoleSettings {
-    /// Whether pages may change the cluster. Otherwise they only show it.
+    /// Whether pages may change the cluster. If not, the console is read-only.
     pub allow_changes: bool,
-    /// Whether everybody has to sign in with a user of the brokers. Brokers then decide what a page
-    /// shows and does.
+    /// Whether everybody must sign in as a user of the brokers. That user's permissions then
+    /// determine what a page shows and may change.
     pub requires_sign_in: bool,
-    /// With `requires_sign_in`: a proxy that says who has signed in there.
+    /// An authenticating proxy that passes on the name of the signed-in user. Takes effect only
+    /// with `requires_sign_in`.
     pub auth_proxy: Option<AuthProxySettings>,
-    /// Names under which browsers reach a console that listens on a loopback address, besides
-    /// `localhost`.
+    /// The host names, besides `localhost`, that browsers may use to reach a console that listens
+    /// on a loopback address.
     pub allowed_hosts: BTreeSet<String>,
-    /// The path below which a proxy serves the console, such as `/console`, for proxies that do not
-    /// send `X-Forwarded-Prefix`. Empty: the root. See [`is_valid_base_path`].
+    /// The path under which a proxy serves the console, such as `/console`, or empty for the root.
+    /// It applies if the proxy does not send `X-Forwarded-Prefix`. See [`is_valid_base_path`].
     pub path_prefix: String,
-    /// After this time the brokers are asked again whether they accept the user of a session.
-    /// Default: 30 s.
+    /// How often the credentials of a session are checked again with the brokers. The default is 30
+    /// s.
     pub session_check_interval: Option<Duration>,
 }
 
@@ -80,17 +83,18 @@ struct ConsoleAppState {
     cluster: Arc<ClusterAdminResponseCache>,
     settings: ConsoleSettings,
     templates: Templates,
-    /// For forms of visitors without a session. Only pages of this process know it, so other sites
-    /// cannot send forms.
+    /// The CSRF token for visitors without a session. Only pages that this process serves contain
+    /// it, so other sites cannot submit forms.
     csrf_token: String,
-    /// Whether only this computer reaches the console.
+    /// Whether the console listens on a loopback address, so that only this computer can reach it.
     is_loopback_only: bool,
     sessions: ConsoleSessionStore,
     proxy_users: proxy::AuthProxyUserCache,
 }
 
-/// Serves the console until `stop` is done. `admin` says how servers are reached; its time limit is
-/// that of each request.
+/// Serves the console until `stop` completes.
+///
+/// `admin` is the client for the cluster's servers. Its timeout applies to each request to them.
 pub async fn serve(
     listener: TcpListener,
     admin: AdminClient,
@@ -107,18 +111,21 @@ pub async fn serve(
         sessions: ConsoleSessionStore::default(),
         proxy_users: proxy::AuthProxyUserCache::default(),
     });
+
     let router = router(app);
     let respond = move |mut request: Request<_>, peer| {
         request.extensions_mut().insert(ConnectInfo(peer));
         router.clone().call(request)
     };
-    // Open connections of browsers do not delay the end.
+
+    // Shutdown does not wait for the open connections of browsers.
     tokio::select! {
         never = remoting::http::serve_requests(listener, MAX_CONNECTIONS, respond) => match never {},
         () = stop => Ok(()),
     }
 }
 
+/// Returns 128 random bits in hexadecimal.
 fn token() -> io::Result<String> {
     let mut bytes = [0_u8; 16];
     getrandom::fill(&mut bytes).map_err(io::Error::other)?;
@@ -126,8 +133,32 @@ fn token() -> io::Result<String> {
 }
 
 fn router(app: Arc<ConsoleAppState>) -> Router {
-    let small = DefaultBodyLimit::max(MAX_SIGN_IN_FORM_BYTES);
-    let pages = Router::new()
+    // Each layer applies only to the routes above it, so the later routes need no session.
+    let sign_in_limit = DefaultBodyLimit::max(MAX_SIGN_IN_FORM_BYTES);
+    let routes = page_routes()
+        .layer(map_request_with_state(app.clone(), sign_in::check))
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
+        .route(
+            "/sign-in",
+            get(sign_in::page)
+                .post(sign_in::log_in)
+                .layer(sign_in_limit),
+        )
+        .route("/sign-out", post(sign_in::log_out).layer(sign_in_limit))
+        .route("/assets/{name}", get(asset))
+        .route("/livez", get(async || "ok\n"))
+        .with_state(app.clone());
+
+    // An outer router is needed to rewrite the path before the routes are matched.
+    Router::new()
+        .fallback_service(routes)
+        .layer(map_request_with_state(app, normalize_request))
+        .layer(map_response(add_security_headers))
+}
+
+/// Returns the routes of the pages that show or change the cluster.
+fn page_routes() -> Router<Arc<ConsoleAppState>> {
+    Router::new()
         .route("/", get(overview::cluster))
         .route("/name-servers", get(servers::name_servers))
         .route("/brokers/{address}", get(servers::broker))
@@ -167,56 +198,29 @@ fn router(app: Arc<ConsoleAppState>) -> Router {
             get(dead_letters::detail).post(dead_letters::resend),
         )
         .fallback(request_context::not_found_page)
-        .layer(map_request_with_state(app.clone(), sign_in::check))
-        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
-        .route(
-            "/sign-in",
-            get(sign_in::page).post(sign_in::log_in).layer(small),
-        )
-        .route("/sign-out", post(sign_in::log_out).layer(small))
-        .route("/assets/{name}", get(asset))
-        .route("/livez", get(async || "ok\n"))
-        .with_state(app.clone());
-    // The outer router changes paths before the inner one looks at them.
-    Router::new()
-        .fallback_service(pages)
-        .layer(map_request_with_state(app, normalize_request))
-        .layer(map_response(add_security_headers))
 }
 
-/// Checks the host name, and takes the prefix and `.json` off the path.
+/// Checks the host name, and strips the proxy's prefix and the `.json` suffix from the path.
 async fn normalize_request(
     app: axum::extract::State<Arc<ConsoleAppState>>,
     mut request: Request,
 ) -> Result<Request, Response> {
     let header = |name: HeaderName| request.headers().get(name)?.to_str().ok();
-    if app.is_loopback_only
-        && !is_local(
-            header(HOST).unwrap_or_default(),
-            &app.settings.allowed_hosts,
-        )
-    {
-        // Otherwise any web site could read the pages, through a name of its own for this computer.
+
+    // Guard against DNS rebinding: any web site could otherwise read the pages by pointing one of
+    // its own host names at this computer.
+    let host = header(HOST).unwrap_or_default();
+    if app.is_loopback_only && !is_local(host, &app.settings.allowed_hosts) {
         let text = "This host name is not known. Start the console with --host NAME to use it.\n";
         return Err((StatusCode::MISDIRECTED_REQUEST, text).into_response());
     }
-    let prefix = header(HeaderName::from_static("x-forwarded-prefix"));
-    let prefix = prefix.map(|prefix| prefix.trim_end_matches('/').to_owned());
-    let prefix = prefix
+
+    let prefix = header(HeaderName::from_static("x-forwarded-prefix"))
+        .map(|prefix| prefix.trim_end_matches('/').to_owned())
         .filter(|prefix| is_valid_base_path(prefix))
         .unwrap_or_else(|| app.settings.path_prefix.clone());
-    let path = request.uri().path();
-    // Some proxies leave the prefix in the path.
-    let rest = path
-        .strip_prefix(&prefix)
-        .filter(|rest| rest.starts_with('/') || rest.is_empty());
-    let path = rest.unwrap_or(path);
-    let (path, json) = match path.strip_suffix(".json") {
-        Some("/cluster") => ("/", true),
-        Some(path) => (path, true),
-        None => (path, false),
-    };
-    let path = if path.is_empty() { "/" } else { path };
+    let (path, wants_json) = normalize_path(request.uri().path(), &prefix);
+
     let target = match request.uri().query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
@@ -224,38 +228,55 @@ async fn normalize_request(
     let uri: Uri = target
         .parse()
         .map_err(|_| StatusCode::BAD_REQUEST.into_response())?;
+
     *request.uri_mut() = uri;
     request.extensions_mut().insert(ConsoleUrlPrefix(prefix));
     request
         .extensions_mut()
-        .insert(JsonFormatRequestedFlag(json));
+        .insert(JsonFormatRequestedFlag(wants_json));
     Ok(request)
 }
 
-/// Whether the console can be served below this path. It becomes a part of all links, so it must be
-/// a plain one.
-pub fn is_valid_base_path(text: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/-_.~".contains(c);
-    text.starts_with('/') && !text.contains("//") && text.chars().all(plain)
+/// Strips `prefix` and the `.json` suffix from a path. Also returns whether the suffix was present.
+fn normalize_path<'a>(full_path: &'a str, prefix: &str) -> (&'a str, bool) {
+    // Some proxies leave the prefix in the path.
+    let local_path = full_path
+        .strip_prefix(prefix)
+        .filter(|rest| rest.starts_with('/') || rest.is_empty())
+        .unwrap_or(full_path);
+
+    let (path, wants_json) = match local_path.strip_suffix(".json") {
+        Some("/cluster") => ("/", true),
+        Some(stem) => (stem, true),
+        None => (local_path, false),
+    };
+    (if path.is_empty() { "/" } else { path }, wants_json)
 }
 
-fn is_local(host: &str, known: &BTreeSet<String>) -> bool {
-    if host.parse::<SocketAddr>().is_ok()
-        || host
-            .trim_matches(['[', ']'])
-            .parse::<std::net::IpAddr>()
-            .is_ok()
-    {
+/// Returns whether the console can be served under this path. The path becomes part of every link,
+/// so it may contain only characters that need no escaping.
+pub fn is_valid_base_path(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.~".contains(c);
+    text.starts_with('/') && !text.contains("//") && text.chars().all(is_plain)
+}
+
+/// Returns whether a `Host` header names an IP address, `localhost`, or one of `allowed_hosts`.
+fn is_local(host: &str, allowed_hosts: &BTreeSet<String>) -> bool {
+    let is_ip_with_port = host.parse::<SocketAddr>().is_ok();
+    let is_bare_ip = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    if is_ip_with_port || is_bare_ip {
         return true;
     }
+
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-    name == "localhost" || name.ends_with(".localhost") || known.contains(name)
+    name == "localhost" || name.ends_with(".localhost") || allowed_hosts.contains(name)
 }
 
-/// Headers of all responses: nothing but the console's own files is loaded, and no other site shows
-/// its pages in a frame.
+/// Adds the security headers of every response: pages may load only the console's own files, and
+/// other sites may not embed them in a frame.
 async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
+
     let headers = response.headers_mut();
     for (name, value) in [
         (CONTENT_SECURITY_POLICY, POLICY),
@@ -265,15 +286,18 @@ async fn add_security_headers(mut response: Response) -> Response {
     ] {
         headers.insert(name, HeaderValue::from_static(value));
     }
+
     headers
         .entry(CACHE_CONTROL)
         .or_insert(HeaderValue::from_static("no-store"));
     response
 }
 
-/// Under `cargo run -p rocketctl` in a debug build, the file in the checkout, so that changes of a
-/// template or a style show at once.
-fn current(_path: &str, embedded: &'static [u8]) -> std::borrow::Cow<'static, [u8]> {
+/// Returns the content of a template or an asset, which is normally `embedded`.
+///
+/// Under `cargo run -p rocketctl` in a debug build, the file is read from the checkout instead, so
+/// that edits show without a rebuild.
+fn file_content(_path: &str, embedded: &'static [u8]) -> std::borrow::Cow<'static, [u8]> {
     #[cfg(debug_assertions)]
     if let Ok(rocketctl) = std::env::var("CARGO_MANIFEST_DIR")
         && let Ok(bytes) = std::fs::read(format!("{rocketctl}/console/{_path}"))
@@ -284,15 +308,16 @@ fn current(_path: &str, embedded: &'static [u8]) -> std::borrow::Cow<'static, [u
 }
 
 async fn asset(axum::extract::Path(name): axum::extract::Path<String>) -> Response {
-    let (kind, bytes): (&str, &'static [u8]) = match name.as_str() {
+    let (content_type, bytes): (&str, &'static [u8]) = match name.as_str() {
         "console.css" => ("text/css", include_bytes!("../../assets/console.css")),
         "console.js" => ("text/javascript", include_bytes!("../../assets/console.js")),
         "stop.js" => ("text/javascript", include_bytes!("../../assets/stop.js")),
         "icon.svg" => ("image/svg+xml", include_bytes!("../../assets/icon.svg")),
         _ => return StatusCode::NOT_FOUND.into_response(),
     };
-    let headers = [(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-cache")];
-    (headers, current(&format!("assets/{name}"), bytes)).into_response()
+
+    let headers = [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-cache")];
+    (headers, file_content(&format!("assets/{name}"), bytes)).into_response()
 }
 
 fn check_name(name: &str) -> Result<(), ConsolePageError> {

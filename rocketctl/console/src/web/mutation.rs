@@ -1,4 +1,4 @@
-//! Requests that change something.
+//! Requests that change the cluster: their CSRF checks, and the page that shows their results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,11 @@ use super::ConsoleAppState;
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use crate::cache::AdminResponseCacheReader;
 
-/// Time in which a form must arrive, after its headers.
+/// How long the body of a form may take to arrive after its headers.
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A form of one of our own pages. Whoever takes this has a request that may change the cluster.
+/// A form that was submitted from one of the console's own pages. A handler that extracts this type
+/// is allowed to change the cluster.
 pub(super) struct ClusterChangeFormRequest {
     pub(super) context: ConsoleRequestContext,
     form: CsrfVerifiedForm,
@@ -34,6 +35,7 @@ impl FromRequest<Arc<ConsoleAppState>> for ClusterChangeFormRequest {
         let (mut parts, body) = request.into_parts();
         let Ok(context) = ConsoleRequestContext::from_request_parts(&mut parts, app).await;
         let request = Request::from_parts(parts.clone(), body);
+
         let form = if app.settings.allow_changes {
             read(request, &parts.headers, &[&context.csrf_token]).await
         } else {
@@ -42,6 +44,7 @@ impl FromRequest<Arc<ConsoleAppState>> for ClusterChangeFormRequest {
                 "This console is read-only. Start it with --allow-changes to allow changes.",
             ))
         };
+
         match form {
             Ok(form) => Ok(Self { context, form }),
             Err(problem) => Err(problem.show(&context)),
@@ -49,10 +52,10 @@ impl FromRequest<Arc<ConsoleAppState>> for ClusterChangeFormRequest {
     }
 }
 
-/// The fields of a form that one of our own pages has sent.
+/// The fields of a form that has passed the CSRF checks.
 pub(super) struct CsrfVerifiedForm(Vec<(String, String)>);
 
-/// Reads a form, which must have one of these tokens.
+/// Reads a form. It must come from the console's own origin, and contain one of the CSRF `tokens`.
 pub(super) async fn read(
     request: Request,
     headers: &HeaderMap,
@@ -62,23 +65,26 @@ pub(super) async fn read(
     if !is_same_origin(headers) {
         return Err(forbidden("This form was sent by another web site."));
     }
-    let form = headers
+
+    let content_type = headers
         .get(CONTENT_TYPE)
         .and_then(|value| value.to_str().ok());
-    if !form.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded")) {
+    if !content_type.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded")) {
         return Err(ConsolePageError::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "A form was expected.",
         ));
     }
+
     let too_slow = "The form did not arrive in time.";
     let body = tokio::time::timeout(FORM_TIMEOUT, Bytes::from_request(request, &()))
         .await
         .map_err(|_| ConsolePageError::new(StatusCode::REQUEST_TIMEOUT, too_slow))?
         .map_err(|error| ConsolePageError::new(error.status(), error.body_text()))?;
     let fields: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
-    let token = fields.iter().find(|(name, _)| name == "token");
-    if token.is_none_or(|(_, token)| !tokens.contains(&token.as_str())) {
+
+    let token_field = fields.iter().find(|(name, _)| name == "token");
+    if token_field.is_none_or(|(_, token)| !tokens.contains(&token.as_str())) {
         return Err(forbidden(
             "This page is from an earlier session. Load the page again.",
         ));
@@ -86,25 +92,32 @@ pub(super) async fn read(
     Ok(CsrfVerifiedForm(fields))
 }
 
-/// Browsers say which site a form comes from.
+/// Returns whether a request comes from the console's own origin, according to the headers that
+/// browsers add. A request without these headers passes.
 fn is_same_origin(headers: &HeaderMap) -> bool {
-    let text = |name: HeaderName| headers.get(name)?.to_str().ok();
-    if let Some(site) = text(HeaderName::from_static("sec-fetch-site")) {
+    let header = |name: HeaderName| headers.get(name)?.to_str().ok();
+    if let Some(site) = header(HeaderName::from_static("sec-fetch-site")) {
         return site == "same-origin" || site == "none";
     }
-    let Some(origin) = text(ORIGIN) else {
+
+    let Some(origin) = header(ORIGIN) else {
         return true;
     };
-    let from = origin.split_once("://").map(|(_, host)| host);
+
+    let origin_host = origin.split_once("://").map(|(_, host)| host);
     let hosts = [
-        text(HOST),
-        text(HeaderName::from_static("x-forwarded-host")),
+        header(HOST),
+        header(HeaderName::from_static("x-forwarded-host")),
     ];
-    hosts.into_iter().flatten().any(|host| Some(host) == from)
+    hosts
+        .into_iter()
+        .flatten()
+        .any(|host| Some(host) == origin_host)
 }
 
 impl CsrfVerifiedForm {
-    /// A field as it was sent; blank if it is missing.
+    /// Returns the value of a field without trimming it, or an empty string if the field is
+    /// missing.
     pub(super) fn exact(&self, name: &str) -> &str {
         self.0
             .iter()
@@ -114,16 +127,18 @@ impl CsrfVerifiedForm {
 }
 
 impl ClusterChangeFormRequest {
-    /// Waits for the servers longer than a page does, because no refresh repeats a change.
+    /// Returns a cache reader that waits longer for the servers than a page's reader does, because
+    /// no page refresh retries a change.
     pub(super) fn reader(&self) -> AdminResponseCacheReader {
         self.context.cluster.reader_within(AdminClient::TIMEOUT)
     }
 
-    /// A field; blank if it is missing.
+    /// Returns the trimmed value of a field, or an empty string if the field is missing.
     pub(super) fn get(&self, name: &str) -> &str {
         self.form.exact(name).trim()
     }
 
+    /// Returns the trimmed values of all fields with this name.
     pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.form
             .0
@@ -141,13 +156,13 @@ impl ClusterChangeFormRequest {
     }
 }
 
-/// What became of each part of a change.
+/// The page that shows the outcome of a change for each of its targets.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ClusterChangeResultsPage {
     pub(super) title: &'static str,
     pub(super) subject: String,
-    /// The page to go on with, without prefix.
+    /// The path of the page to continue with, without the proxy's prefix.
     pub(super) back: String,
     pub(super) failed: usize,
     pub(super) results: Vec<PerTargetChangeOutcome>,

@@ -1,4 +1,5 @@
-//! The pages about brokers, about producers, and about messages that brokers hold back.
+//! The pages about brokers, producers, and messages that brokers have not yet released for
+//! delivery.
 
 use std::collections::BTreeMap;
 
@@ -10,35 +11,38 @@ use crate::cache::missing_brokers;
 use crate::pages::{self, clients, pending};
 use crate::{consumers, health_check};
 
-/// Consumer groups on the first page.
+/// The maximum number of consumer groups on the overview page.
 const MAX_OVERVIEW_GROUPS: usize = 8;
 
 pub(super) async fn cluster(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
-    // Without a name server, the page still has the finding and its remedy.
-    let table = cache.cluster_info().await.value.unwrap_or_default();
-    let groups = table.broker_addr_table.values();
+    // If no name server responds, the page is still shown, with that finding and its remedy.
+    let cluster_info = cache.cluster_info().await.value.unwrap_or_default();
+    let groups = cluster_info.broker_addr_table.values();
     let addresses: Vec<_> = groups
         .flat_map(|group| group.broker_addrs.values())
         .collect();
-    let brokers = addresses.len();
-    let asked = addresses
+    let broker_count = addresses.len();
+
+    let report_requests = addresses
         .into_iter()
-        .map(async |address| (address.clone(), cache.report(address, brokers).await));
-    let (reports, name_servers, servers, mut consumers) = futures::join!(
-        join_all(asked),
+        .map(async |address| (address.clone(), cache.report(address, broker_count).await));
+    let (broker_reports, name_servers, servers, mut consumers) = futures::join!(
+        join_all(report_requests),
         cache.name_servers(),
         health_check::observe_servers(&cache),
         consumers::overview(&cache)
     );
-    let reports: BTreeMap<_, _> = reports.into_iter().collect();
+    let reports: BTreeMap<_, _> = broker_reports.into_iter().collect();
+
     let health = health_check::assess(servers, &consumers);
     consumers.groups.truncate(MAX_OVERVIEW_GROUPS);
+
     let page = pages::cluster::ClusterPage {
         name_servers: pages::servers::name_servers(&name_servers, &BTreeMap::new()),
         consumers,
         health,
-        ..pages::cluster::page(&table, &reports)
+        ..pages::cluster::page(&cluster_info, &reports)
     };
     visit.show("cluster.html", &page)
 }
@@ -49,16 +53,18 @@ pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
         Ok(masters) => masters,
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
-    let asked = masters.iter().map(async |(broker, address)| {
-        let known = cache.producers(address, masters.len()).await;
-        (broker.clone(), known)
+
+    let requests = masters.iter().map(async |(broker, address)| {
+        let response = cache.producers(address, masters.len()).await;
+        (broker.clone(), response)
     });
-    let known = join_all(asked).await;
-    let answered = known
+    let responses = join_all(requests).await;
+    let producers_by_broker = responses
         .iter()
-        .filter_map(|(broker, known)| Some((broker.clone(), known.value.as_deref()?)))
+        .filter_map(|(broker, response)| Some((broker.clone(), response.value.as_deref()?)))
         .collect();
-    let mut producers = clients::producers(&answered);
+
+    let mut producers = clients::producers(&producers_by_broker);
     let paged = visit.paginate(producers.keys().cloned());
     let groups = paged.names.iter().map(|name| clients::ProducerGroupRow {
         producers: producers.remove(name).unwrap_or_default(),
@@ -66,7 +72,11 @@ pub(super) async fn clients(visit: ConsoleRequestContext) -> Response {
     });
     let page = clients::ProducersPage {
         groups: groups.collect(),
-        missing: missing_brokers(known.iter().map(|(broker, known)| (broker, known))),
+        missing: missing_brokers(
+            responses
+                .iter()
+                .map(|(broker, response)| (broker, response)),
+        ),
         paged,
     };
     visit.show("clients.html", &page)
@@ -78,21 +88,23 @@ pub(super) async fn waiting(visit: ConsoleRequestContext) -> Response {
         Ok(masters) => masters,
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
-    let brokers = masters.len();
-    let asked = masters.iter().map(|(_, address)| {
+
+    let broker_count = masters.len();
+    let requests = masters.iter().map(|(_, address)| {
         futures::future::join(
-            cache.report(address, brokers),
-            cache.pending_messages(address, brokers),
+            cache.report(address, broker_count),
+            cache.pending_messages(address, broker_count),
         )
     });
-    let known = join_all(asked).await;
-    let responses = masters.into_iter().zip(&known).map(|((name, _), known)| {
-        let responses = known.0.value.as_deref().zip(known.1.value.as_deref());
-        let refused = known.0.is_refused() || known.1.is_refused();
-        (name, responses.ok_or(refused))
-    });
-    visit.show(
-        "waiting.html",
-        &pending::page(&responses.collect::<Vec<_>>()),
-    )
+    let responses = join_all(requests).await;
+
+    // For a broker that lacks either response, the error says whether it refused a request.
+    let mut brokers = Vec::new();
+    for ((name, _), (report, stats)) in masters.into_iter().zip(&responses) {
+        let values = report.value.as_deref().zip(stats.value.as_deref());
+        let is_refused = report.is_refused() || stats.is_refused();
+        brokers.push((name, values.ok_or(is_refused)));
+    }
+
+    visit.show("waiting.html", &pending::page(&brokers))
 }

@@ -1,8 +1,9 @@
-//! Users who have signed in at a proxy, for example with OpenID Connect. The proxy sends their name
-//! in a header.
+//! Authentication by a proxy, at which users sign in, for example with OpenID Connect. The proxy
+//! sends the user's name in a header.
 //!
-//! The console then acts as the user of the brokers with the same name, so their permissions count
-//! here, too. For this it asks a broker for the user's password, which only a super user gets.
+//! The console then acts as the brokers' user of the same name, so that user's permissions apply in
+//! the console too. To do so, it fetches the user's password from a broker, which reveals it only
+//! to a super user.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,27 +19,28 @@ use remoting::Credentials;
 use super::ConsoleAppState;
 use super::request_context::{ConsolePageError, ConsoleUserContext, credentials};
 
-/// After this time the brokers are asked again, because the user may have another password, or be
-/// gone.
+/// How long a cached user is valid. After that, the user is fetched from the brokers again, because
+/// the password may have changed or the user may have been deleted.
 const USER_TTL: Duration = Duration::from_secs(60);
-/// When there are more users, all are forgotten.
+/// The maximum number of cached users. The cache is cleared when it is full.
 const MAX_USERS: usize = 1_000;
 
-/// A proxy that says who has signed in.
+/// The settings for an authenticating proxy, which passes on the name of the signed-in user.
 #[derive(Clone, Debug)]
 pub struct AuthProxySettings {
-    /// The header with the name, such as `X-Forwarded-User`.
+    /// The header that contains the user's name, such as `X-Forwarded-User`.
     pub user_header: HeaderName,
-    /// The addresses from which this header counts.
+    /// The addresses from which `user_header` is trusted.
     pub trusted_addresses: Vec<IpNet>,
 }
 
 impl AuthProxySettings {
-    /// Without addresses, the proxy runs on this computer or in this pod.
+    /// If `trusted_addresses` is empty, only the loopback addresses are trusted, which suits a
+    /// proxy on the same computer or in the same pod.
     pub fn new(user_header: HeaderName, mut trusted_addresses: Vec<IpNet>) -> Self {
         if trusted_addresses.is_empty() {
-            let here: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-            trusted_addresses.extend(here.map(IpNet::from));
+            let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+            trusted_addresses.extend(loopback.map(IpNet::from));
         }
         Self {
             user_header,
@@ -52,13 +54,17 @@ impl AuthProxySettings {
 #[error("an address such as 10.0.0.1 or 10.0.0.0/8 is expected")]
 pub struct ParseIpNetworkError;
 
-/// Reads `10.0.0.0/8` or `10.0.0.1`.
+/// Parses a network such as `10.0.0.0/8`, or a single address such as `10.0.0.1`.
 pub fn network(text: &str) -> Result<IpNet, ParseIpNetworkError> {
-    let one = || text.parse::<IpAddr>().map(IpNet::from).ok();
-    text.parse().ok().or_else(one).ok_or(ParseIpNetworkError)
+    let single_address = || text.parse::<IpAddr>().map(IpNet::from).ok();
+    text.parse()
+        .ok()
+        .or_else(single_address)
+        .ok_or(ParseIpNetworkError)
 }
 
-/// The user whom the proxy names, if the request came from it.
+/// Returns the user name that the proxy has sent, or `None` if the request did not come from the
+/// proxy.
 pub(super) fn user(app: &ConsoleAppState, request: &Request) -> Option<String> {
     let proxy = app.settings.auth_proxy.as_ref()?;
     let ConnectInfo(peer) = request.extensions().get::<ConnectInfo<SocketAddr>>()?;
@@ -66,12 +72,14 @@ pub(super) fn user(app: &ConsoleAppState, request: &Request) -> Option<String> {
     if !proxy.trusted_addresses.iter().any(|net| net.contains(&ip)) {
         return None;
     }
-    // A client may have sent the header, too. A proxy that only adds its own would let it through.
-    let mut names = request.headers().get_all(&proxy.user_header).iter();
-    let (Some(name), None) = (names.next(), names.next()) else {
+
+    // Reject a repeated header: a client may have forged one, and a proxy that only appends its own
+    // would pass the forged one on.
+    let mut values = request.headers().get_all(&proxy.user_header).iter();
+    let (Some(value), None) = (values.next(), values.next()) else {
         return None;
     };
-    let name = name.to_str().ok()?.trim();
+    let name = value.to_str().ok()?.trim();
     (!name.is_empty()).then(|| name.to_owned())
 }
 
@@ -81,72 +89,86 @@ struct CachedAuthProxyUser {
     verified_at: Instant,
 }
 
-/// The users whom the proxy has named, by name.
+/// The users that the proxy has authenticated, by name.
 #[derive(Default)]
 pub(super) struct AuthProxyUserCache(Mutex<HashMap<String, CachedAuthProxyUser>>);
 
 impl AuthProxyUserCache {
+    /// Returns the context of `user`, and fetches the user's password unless it is cached and fresh.
     pub(super) async fn viewer(
         &self,
         app: &ConsoleAppState,
         user: &str,
     ) -> Result<ConsoleUserContext, ConsolePageError> {
-        let known = self.0.lock().get(user).map(|entry| {
+        let cached = self.0.lock().get(user).map(|entry| {
             let is_fresh = entry.verified_at.elapsed() < USER_TTL;
             (entry.user_context.clone(), is_fresh)
         });
-        if let Some((viewer, true)) = known {
-            return Ok(viewer);
+        if let Some((user_context, true)) = cached {
+            return Ok(user_context);
         }
-        let credentials = match (password(app, user).await, known) {
+
+        let credentials = match (password(app, user).await, cached) {
             (Ok(password), _) => credentials(user, &password),
-            // The pages themselves show that no broker answers.
-            (Err(problem), Some((viewer, _)))
+            // While no broker responds, keep using the stale entry. The pages report the outage
+            // themselves.
+            (Err(problem), Some((user_context, _)))
                 if problem.status() == StatusCode::SERVICE_UNAVAILABLE =>
             {
-                return Ok(viewer);
+                return Ok(user_context);
             }
             (Err(problem), _) => {
                 self.0.lock().remove(user);
                 return Err(problem);
             }
         };
-        let mut all = self.0.lock();
-        if all.len() >= MAX_USERS {
-            all.clear();
+
+        let mut users = self.0.lock();
+        if users.len() >= MAX_USERS {
+            users.clear();
         }
-        let same = all.get(user).filter(|e| e.credentials == credentials);
-        let viewer = match same {
+
+        // Keep the context, with its response cache and CSRF token, if the password is unchanged.
+        let unchanged_entry = users.get(user).filter(|e| e.credentials == credentials);
+        let user_context = match unchanged_entry {
             Some(entry) => entry.user_context.clone(),
             None => ConsoleUserContext::new(app, &credentials, true, None)?,
         };
+
         let entry = CachedAuthProxyUser {
             credentials,
-            user_context: viewer.clone(),
+            user_context: user_context.clone(),
             verified_at: Instant::now(),
         };
-        all.insert(user.to_owned(), entry);
-        Ok(viewer)
+        users.insert(user.to_owned(), entry);
+        Ok(user_context)
     }
 }
 
-/// Asks one master after the other, because a new broker may not have all users yet.
+/// Fetches the password of `user`. Tries each master in turn, because a new broker may not have all
+/// users yet.
 async fn password(app: &ConsoleAppState, user: &str) -> Result<String, ConsolePageError> {
     if app.cluster.admin().client().signs_as(user) {
         let why = format!("{user} is the console's own user, and nobody else may use it.");
         return Err(ConsolePageError::new(StatusCode::FORBIDDEN, why));
     }
-    let masters = app.cluster.reader().masters().await;
-    let masters = masters.map_err(ConsolePageError::offline)?;
-    let mut last = None;
+
+    let masters = app
+        .cluster
+        .reader()
+        .masters()
+        .await
+        .map_err(ConsolePageError::offline)?;
+
+    let mut failure = None;
     for (_, address) in &masters {
         match app.cluster.admin().user(address, user).await {
-            Ok(Some(found)) if found.user_status.as_deref() == Some("disable") => {
+            Ok(Some(user_info)) if user_info.user_status.as_deref() == Some("disable") => {
                 let why = format!("The user {user} is disabled in the brokers.");
                 return Err(ConsolePageError::new(StatusCode::FORBIDDEN, why));
             }
-            Ok(Some(found)) => {
-                return found.password.ok_or_else(|| {
+            Ok(Some(user_info)) => {
+                return user_info.password.ok_or_else(|| {
                     let why = "The console may not act for other users: it needs the credentials of a super user.";
                     ConsolePageError::new(StatusCode::INTERNAL_SERVER_ERROR, why)
                 });
@@ -155,14 +177,15 @@ async fn password(app: &ConsoleAppState, user: &str) -> Result<String, ConsolePa
                 let why = format!(
                     "You have signed in as {user}, but the brokers have no user with this name."
                 );
-                last = Some(ConsolePageError::new(StatusCode::FORBIDDEN, why));
+                failure = Some(ConsolePageError::new(StatusCode::FORBIDDEN, why));
             }
             Err(error) => {
                 let why = format!("The brokers do not say who {user} is: {error}");
-                last.get_or_insert(ConsolePageError::new(StatusCode::SERVICE_UNAVAILABLE, why));
+                failure.get_or_insert(ConsolePageError::new(StatusCode::SERVICE_UNAVAILABLE, why));
             }
         }
     }
-    let nobody = || ConsolePageError::new(StatusCode::SERVICE_UNAVAILABLE, "No broker answers.");
-    Err(last.unwrap_or_else(nobody))
+
+    let no_broker = || ConsolePageError::new(StatusCode::SERVICE_UNAVAILABLE, "No broker answers.");
+    Err(failure.unwrap_or_else(no_broker))
 }

@@ -15,12 +15,15 @@ pub(super) async fn name_servers(visit: ConsoleRequestContext) -> Response {
         Ok(addresses) => addresses,
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
-    let controllers = addresses.iter().map(async |address| {
-        let known = cache.controller(address).await.value?;
-        Some((address.clone(), known.as_ref().clone()))
+
+    let controller_requests = addresses.iter().map(async |address| {
+        let metadata = cache.controller(address).await.value?;
+        Some((address.clone(), metadata.as_ref().clone()))
     });
-    let (reports, controllers) = join(cache.name_servers(), join_all(controllers)).await;
-    let controllers = controllers.into_iter().flatten().collect();
+    let (reports, controller_responses) =
+        join(cache.name_servers(), join_all(controller_requests)).await;
+    let controllers = controller_responses.into_iter().flatten().collect();
+
     let name_servers = servers::name_servers(&reports, &controllers);
     visit.show(
         "name_servers.html",
@@ -30,38 +33,48 @@ pub(super) async fn name_servers(visit: ConsoleRequestContext) -> Response {
 
 pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
-    let mut table = match cache.cluster_info().await.require() {
-        Ok(table) => table.as_ref().clone(),
+    let mut cluster_info = match cache.cluster_info().await.require() {
+        Ok(cluster_info) => cluster_info.as_ref().clone(),
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
-    // Signed requests go only to registered brokers, whatever address a link names.
-    let groups = &mut table.broker_addr_table;
-    groups.retain(|_, group| group.broker_addrs.values().any(|at| *at == address));
-    let unknown = || ConsolePageError::not_found("No broker with this address is registered.");
-    let Some(group) = groups.values().next() else {
-        return unknown().show(&visit);
+
+    // The address comes from a link and cannot be trusted. Send signed requests only to
+    // registered brokers.
+    let registered_groups = &mut cluster_info.broker_addr_table;
+    registered_groups
+        .retain(|_, group| group.broker_addrs.values().any(|member| *member == address));
+    let not_registered =
+        || ConsolePageError::not_found("No broker with this address is registered.");
+    let Some(registered_group) = registered_groups.values().next() else {
+        return not_registered().show(&visit);
     };
-    let members = &group.broker_addrs;
-    let asked = members
+
+    let report_requests = registered_group
+        .broker_addrs
         .values()
-        .map(async |at| (at.clone(), cache.report(at, 1).await));
-    let (reports, config) = join(join_all(asked), cache.broker_config(&address)).await;
-    let reports: BTreeMap<_, _> = reports.into_iter().collect();
-    let groups = cluster::page(&table, &reports).groups;
-    let found = groups.into_iter().find_map(|mut group| {
+        .map(async |member| (member.clone(), cache.report(member, 1).await));
+    let (member_reports, config) =
+        join(join_all(report_requests), cache.broker_config(&address)).await;
+    let reports: BTreeMap<_, _> = member_reports.into_iter().collect();
+
+    // Take this broker's row out of its group, which leaves the rows of its peers.
+    let group_rows = cluster::page(&cluster_info, &reports).groups;
+    let broker_and_group = group_rows.into_iter().find_map(|mut group| {
         let index = group.brokers.iter().position(|b| b.address == address)?;
         Some((group.brokers.remove(index), group))
     });
-    let Some((broker, group)) = found else {
-        return unknown().show(&visit);
+    let Some((broker, group)) = broker_and_group else {
+        return not_registered().show(&visit);
     };
-    let report = reports.get(&address).and_then(|r| r.value.as_deref());
-    let wanted = visit.get("search").to_lowercase();
+
+    let search_text = visit.get("search").to_lowercase();
     let matching = |values: &BTreeMap<String, String>| {
-        let mut values = values.clone();
-        values.retain(|key, _| key.to_lowercase().contains(&wanted));
-        values
+        let mut matches = values.clone();
+        matches.retain(|key, _| key.to_lowercase().contains(&search_text));
+        matches
     };
+
+    let report = reports.get(&address).and_then(|r| r.value.as_deref());
     let page = cluster::BrokerDetailPage {
         cluster: group.cluster,
         name: group.name,

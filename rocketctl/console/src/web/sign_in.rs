@@ -1,6 +1,8 @@
-//! Who uses the console. Users are those of the brokers: each one has connections of their own,
-//! whose requests are signed with their secret, so the brokers decide what a page shows and
-//! changes.
+//! Signing in, and sessions.
+//!
+//! The console's users are the users of the brokers. Each user has separate connections, whose
+//! requests are signed with that user's secret, so the brokers decide what a page may show and
+//! change.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -28,20 +30,21 @@ use super::request_context::{
 };
 use super::{ConsoleAppState, mutation, proxy};
 
-/// Somebody who has not used the console for this time has to sign in again.
+/// A session expires when it has not been used for this long.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(8 * 3600);
-/// Limit of all sessions. Beyond it, the user with the most sessions loses one.
+/// The maximum number of sessions. At this limit, the user with the most sessions loses one.
 const MAX_SESSIONS: usize = 1_000;
-/// Limit of one user's sessions. Beyond it, the one that was not used for the longest time ends.
+/// The maximum number of sessions of one user. At this limit, the user's least recently used
+/// session ends.
 const MAX_SESSIONS_PER_USER: usize = 50;
-/// See [`super::ConsoleSettings::session_check_interval`].
+/// The default of [`super::ConsoleSettings::session_check_interval`].
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// People who are signing in at the same time. Together with [`FAILED_LOGIN_DELAY`], this limits
-/// how fast passwords can be guessed.
+/// The maximum number of concurrent sign-in attempts. Together with [`FAILED_LOGIN_DELAY`], this
+/// limits how fast passwords can be guessed.
 const MAX_ATTEMPTS: usize = 64;
-/// Time that somebody waits for a turn.
+/// How long a sign-in attempt waits for one of the [`MAX_ATTEMPTS`] permits.
 const ATTEMPT_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a wrong password takes.
+/// How long the response to a wrong password is delayed.
 const FAILED_LOGIN_DELAY: Duration = Duration::from_secs(1);
 const COOKIE: &str = "session";
 
@@ -50,12 +53,12 @@ struct ConsoleSession {
     credentials: Credentials,
     user_context: ConsoleUserContext,
     last_used_at: Instant,
-    /// When the brokers were last asked about the credentials.
+    /// When the credentials were last checked with the brokers.
     verified_at: Instant,
 }
 
 pub(super) struct ConsoleSessionStore {
-    /// By the secret in the cookie.
+    /// The sessions, by the secret key in their cookie.
     by_cookie: Mutex<HashMap<String, ConsoleSession>>,
     sign_in_permits: Semaphore,
 }
@@ -70,46 +73,54 @@ impl Default for ConsoleSessionStore {
 }
 
 impl ConsoleSessionStore {
-    fn find(&self, is_wanted: impl Fn(&str, &ConsoleSession) -> bool) -> Option<ConsoleSession> {
-        let mut all = self.by_cookie.lock();
-        all.retain(|_, session| session.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT);
-        let (_, session) = all.iter_mut().find(|(key, s)| is_wanted(key, s))?;
+    /// Returns the session that matches the predicate, and marks it as used. Also removes all expired
+    /// sessions.
+    fn find(&self, is_match: impl Fn(&str, &ConsoleSession) -> bool) -> Option<ConsoleSession> {
+        let mut sessions = self.by_cookie.lock();
+        sessions.retain(|_, session| session.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT);
+        let (_, session) = sessions.iter_mut().find(|(key, s)| is_match(key, s))?;
         session.last_used_at = Instant::now();
         Some(session.clone())
     }
 
-    /// The user of a session. All sessions with the same credentials end when the brokers refuse
-    /// them. They stay while no broker answers, which the pages show.
+    /// Returns the user of the session that matches the predicate.
+    ///
+    /// If the credentials are due to be checked and the brokers reject them, all sessions with
+    /// these credentials end. While no broker responds, the sessions stay valid, and the pages
+    /// report the outage.
     async fn viewer(
         &self,
         app: &ConsoleAppState,
-        is_wanted: impl Fn(&str, &ConsoleSession) -> bool,
+        is_match: impl Fn(&str, &ConsoleSession) -> bool,
     ) -> Option<ConsoleUserContext> {
-        let session = self.find(is_wanted)?;
+        let session = self.find(is_match)?;
         let interval = app.settings.session_check_interval;
         if session.verified_at.elapsed() < interval.unwrap_or(SESSION_CHECK_INTERVAL) {
             return Some(session.user_context);
         }
+
         let is_refused = is_refused(app, &session.user_context).await;
         self.by_cookie.lock().retain(|_, other| {
-            let is_same = other.credentials == session.credentials;
-            if is_same {
+            let has_same_credentials = other.credentials == session.credentials;
+            if has_same_credentials {
                 other.verified_at = Instant::now();
             }
-            !(is_same && is_refused)
+            !(has_same_credentials && is_refused)
         });
         (!is_refused).then_some(session.user_context)
     }
 
+    /// Starts a session, and returns the key for its cookie and its user.
     fn begin(
         &self,
         app: &ConsoleAppState,
         credentials: Credentials,
     ) -> Result<(String, ConsoleUserContext), ConsolePageError> {
         // All sessions of a user share the responses of the brokers.
-        let other = self.find(|_, session| session.credentials == credentials);
-        let cluster = other.map(|session| session.user_context.cluster);
+        let existing_session = self.find(|_, session| session.credentials == credentials);
+        let cluster = existing_session.map(|session| session.user_context.cluster);
         let viewer = ConsoleUserContext::new(app, &credentials, false, cluster)?;
+
         let key = secret()?;
         let session = ConsoleSession {
             credentials,
@@ -117,8 +128,9 @@ impl ConsoleSessionStore {
             last_used_at: Instant::now(),
             verified_at: Instant::now(),
         };
-        let mut all = self.by_cookie.lock();
-        let sessions: Vec<_> = all
+
+        let mut sessions_by_key = self.by_cookie.lock();
+        let sessions: Vec<_> = sessions_by_key
             .iter()
             .map(|(key, session)| {
                 (
@@ -128,41 +140,48 @@ impl ConsoleSessionStore {
                 )
             })
             .collect();
-        if let Some(key) = session_to_end(&sessions, &viewer.user).map(str::to_owned) {
-            all.remove(&key);
+        if let Some(evicted_key) = session_to_end(&sessions, &viewer.user).map(str::to_owned) {
+            sessions_by_key.remove(&evicted_key);
         }
-        all.insert(key.clone(), session);
+
+        sessions_by_key.insert(key.clone(), session);
         Ok((key, viewer))
     }
 }
 
-/// The session that must end before `user` gets another one. Each is given as its key, its user,
-/// and the time of its last use.
+/// Returns the key of the session to evict before `user` gets another one, if a limit is reached.
+///
+/// Each element of `sessions` is a session's key, its user, and the time of its last use.
 fn session_to_end<'a>(sessions: &[(&'a str, &str, Instant)], user: &str) -> Option<&'a str> {
     let mut counts: HashMap<&str, usize> = HashMap::new();
     for (_, owner, _) in sessions {
         *counts.entry(owner).or_default() += 1;
     }
+
     let is_at_limit = counts.get(user) >= Some(&MAX_SESSIONS_PER_USER);
     if !is_at_limit && sessions.len() < MAX_SESSIONS {
         return None;
     }
+
     let candidates = sessions
         .iter()
         .filter(|(_, owner, _)| !is_at_limit || *owner == user);
-    let ended = candidates.min_by_key(|(_, owner, used)| (Reverse(counts[owner]), *used));
-    ended.map(|(key, ..)| *key)
+    let evicted =
+        candidates.min_by_key(|(_, owner, last_used_at)| (Reverse(counts[owner]), *last_used_at));
+    evicted.map(|(key, ..)| *key)
 }
 
-/// Whether a master refuses the user and none accepts them. A new one may not have all users yet.
+/// Returns whether at least one master rejects the user and none accepts them. One rejection is not
+/// enough, because a new master may not have all users yet.
 async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool {
     let masters = app.cluster.reader().masters().await.unwrap_or_default();
-    let mut asked: FuturesUnordered<_> = masters
+    let mut checks: FuturesUnordered<_> = masters
         .iter()
         .map(|(_, address)| viewer.cluster.admin().is_accepted(address))
         .collect();
+
     let mut is_refused = false;
-    while let Some(response) = asked.next().await {
+    while let Some(response) = checks.next().await {
         match response {
             Ok(true) => return false,
             Ok(false) => is_refused = true,
@@ -172,7 +191,8 @@ async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool 
     is_refused
 }
 
-/// Lets only requests of users pass, if users have to sign in.
+/// Middleware that lets only authenticated requests pass if signing in is required. Adds the user's
+/// context to the request.
 pub(super) async fn check(
     State(app): State<Arc<ConsoleAppState>>,
     mut request: Request,
@@ -180,6 +200,7 @@ pub(super) async fn check(
     if !app.settings.requires_sign_in {
         return Ok(request);
     }
+
     if let Some(user) = proxy::user(&app, &request) {
         return match app.proxy_users.viewer(&app, &user).await {
             Ok(viewer) => {
@@ -193,47 +214,70 @@ pub(super) async fn check(
             }
         };
     }
-    let key = cookie(request.headers(), COOKIE).unwrap_or_default();
-    let mut viewer = app.sessions.viewer(&app, |known, _| known == key).await;
-    let query = request.uri().query().unwrap_or_default();
-    let is_json = request
+
+    let has_json_suffix = request
         .extensions()
         .get::<JsonFormatRequestedFlag>()
-        .is_some_and(|j| j.0)
-        || query.split('&').any(|pair| pair == "format=json");
+        .is_some_and(|json| json.0);
+    let query = request.uri().query().unwrap_or_default();
+    let wants_json = has_json_suffix || query.split('&').any(|pair| pair == "format=json");
+
+    let cookie_key = cookie(request.headers(), COOKIE).unwrap_or_default();
+    let mut viewer = app.sessions.viewer(&app, |key, _| key == cookie_key).await;
+
+    // Scripts have no session cookie, so they may use HTTP Basic authentication.
     if viewer.is_none()
-        && is_json
-        && let Some(credentials) = basic(request.headers())
+        && wants_json
+        && let Some(credentials) = basic_credentials(request.headers())
     {
-        let is_same = |_: &str, session: &ConsoleSession| session.credentials == credentials;
-        let known = app.sessions.viewer(&app, is_same).await;
-        viewer = Some(match known {
-            Some(viewer) => viewer,
-            None => match authenticate(&app, credentials).await {
-                Ok((_, viewer)) => viewer,
-                Err(problem) => return Err(problem.data()),
-            },
-        });
+        match authenticate_script(&app, credentials).await {
+            Ok(script_user) => viewer = Some(script_user),
+            Err(problem) => return Err(problem.data()),
+        }
     }
+
     if let Some(viewer) = viewer {
         request.extensions_mut().insert(viewer);
         return Ok(request);
     }
-    if is_json {
+    if wants_json {
         let why = "Sign in with a user of the brokers, for example with curl --user NAME.";
         return Err(ConsolePageError::new(StatusCode::UNAUTHORIZED, why).data());
     }
-    let prefix = request.extensions().get::<ConsoleUrlPrefix>().cloned();
-    let to = request.uri().path_and_query().map_or("/", |to| to.as_str());
-    let query = form_urlencoded::Serializer::new(String::new())
-        .append_pair("to", to)
-        .finish();
-    let prefix = prefix.unwrap_or_default();
-    Err(redirect(&prefix.0, &format!("/sign-in?{query}")))
+    Err(redirect_to_sign_in(&request))
 }
 
-/// The user of a script (RFC 7617).
-fn basic(headers: &HeaderMap) -> Option<Credentials> {
+/// Redirects to the sign-in page, which then leads back to the requested page.
+fn redirect_to_sign_in(request: &Request) -> Response {
+    let target = request.uri().path_and_query().map_or("/", |to| to.as_str());
+    let query = form_urlencoded::Serializer::new(String::new())
+        .append_pair("to", target)
+        .finish();
+
+    let prefix = request
+        .extensions()
+        .get::<ConsoleUrlPrefix>()
+        .cloned()
+        .unwrap_or_default();
+    redirect(&prefix.0, &format!("/sign-in?{query}"))
+}
+
+/// Returns the user of an existing session with these credentials, or else starts a session.
+async fn authenticate_script(
+    app: &ConsoleAppState,
+    credentials: Credentials,
+) -> Result<ConsoleUserContext, ConsolePageError> {
+    let has_credentials = |_: &str, session: &ConsoleSession| session.credentials == credentials;
+    if let Some(viewer) = app.sessions.viewer(app, has_credentials).await {
+        return Ok(viewer);
+    }
+
+    let (_, viewer) = authenticate(app, credentials).await?;
+    Ok(viewer)
+}
+
+/// Returns the credentials in a header for HTTP Basic authentication (RFC 7617).
+fn basic_credentials(headers: &HeaderMap) -> Option<Credentials> {
     let (scheme, encoded) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
@@ -243,26 +287,32 @@ fn basic(headers: &HeaderMap) -> Option<Credentials> {
     Some(credentials(user, password))
 }
 
-/// Begins a session if a broker knows the user.
+/// Starts a session if a broker accepts the credentials. Returns the session's key and its user.
 async fn authenticate(
     app: &ConsoleAppState,
     credentials: Credentials,
 ) -> Result<(String, ConsoleUserContext), ConsolePageError> {
-    let turn = tokio::time::timeout(
+    let acquire_permit = tokio::time::timeout(
         ATTEMPT_QUEUE_TIMEOUT,
         app.sessions.sign_in_permits.acquire(),
     );
-    let Ok(_attempt) = turn.await else {
+    let Ok(_permit) = acquire_permit.await else {
         let why = "Too many people are signing in. Try again in a moment.";
         return Err(ConsolePageError::new(StatusCode::TOO_MANY_REQUESTS, why));
     };
-    let masters = app.cluster.reader().masters().await;
-    let masters = masters.map_err(ConsolePageError::offline)?;
+
+    let masters = app
+        .cluster
+        .reader()
+        .masters()
+        .await
+        .map_err(ConsolePageError::offline)?;
     let admin = app.cluster.admin();
-    let asked = masters
+    let checks = masters
         .iter()
         .map(|(_, address)| admin.sign_in(address, credentials.clone()));
-    let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    let responses: Vec<_> = join_all(checks).await.into_iter().flatten().collect();
+
     if responses.contains(&CredentialCheckOutcome::Known) {
         return app.sessions.begin(app, credentials);
     }
@@ -271,6 +321,7 @@ async fn authenticate(
         let why = "The brokers do not know this user with this password.";
         return Err(ConsolePageError::new(StatusCode::UNAUTHORIZED, why));
     }
+
     let why = if responses.is_empty() {
         "No broker answers, so nobody can sign in."
     } else {
@@ -304,6 +355,7 @@ pub(super) async fn log_in(
         Ok(form) => form,
         Err(problem) => return problem.show(&visit),
     };
+
     let user = form.exact("user").trim();
     let to = form.exact("to");
     match authenticate(&app, credentials(user, form.exact("password"))).await {
@@ -330,27 +382,30 @@ pub(super) async fn log_out(
 ) -> Response {
     let headers = request.headers().clone();
     let key = cookie(&headers, COOKIE).unwrap_or_default();
-    if let Some(session) = app.sessions.find(|known, _| known == key) {
-        // Ending a session needs no more proof than beginning one.
+    if let Some(session) = app.sessions.find(|session_key, _| session_key == key) {
+        // The token of the sign-in form is accepted too, because ending a session needs no more
+        // proof than starting one.
         let tokens = [session.user_context.csrf_token.as_str(), &app.csrf_token];
         if let Err(problem) = mutation::read(request, &headers, &tokens).await {
             return problem.show(&visit);
         }
         app.sessions.by_cookie.lock().remove(&key);
     }
+
     let mut response = visit.redirect("/sign-in");
     set_session_cookie(&mut response, "", visit.path_prefix(), &headers);
     response
 }
 
-/// Sets the cookie of a session, or removes it if `key` is empty.
+/// Sets the session cookie, or removes it if `key` is empty.
 fn set_session_cookie(response: &mut Response, key: &str, prefix: &str, headers: &HeaderMap) {
     let path = if prefix.is_empty() { "/" } else { prefix };
-    let forwarded = headers.get(HeaderName::from_static("x-forwarded-proto"));
-    let secure = forwarded.is_some_and(|scheme| scheme == "https");
+    let forwarded_scheme = headers.get(HeaderName::from_static("x-forwarded-proto"));
+    let is_https = forwarded_scheme.is_some_and(|scheme| scheme == "https");
+
     let text = format!(
         "console_{COOKIE}={key}; Path={path}; HttpOnly; SameSite=Lax{}{}",
-        if secure { "; Secure" } else { "" },
+        if is_https { "; Secure" } else { "" },
         if key.is_empty() { "; Max-Age=0" } else { "" },
     );
     if let Ok(value) = HeaderValue::from_str(&text) {
@@ -367,7 +422,8 @@ mod tests {
         let start = Instant::now();
         let names: Vec<String> = (0..MAX_SESSIONS).map(|n| n.to_string()).collect();
 
-        // Earlier sessions were used earlier. The first one is that of a quiet user.
+        // The sessions are ordered by their last use. The oldest belongs to a user with only one
+        // session.
         let sessions = |count: usize, busy: usize| -> Vec<(&str, &str, Instant)> {
             let user = |n: usize| {
                 if (1..=busy).contains(&n) {

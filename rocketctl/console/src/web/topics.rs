@@ -1,6 +1,6 @@
 //! The pages about topics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use admin::{
     AdminError, BrokerTopicConfigDiff, SendResult, TopicChangeResultsByServer, TopicConfigPatch,
@@ -10,7 +10,9 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures::future::join_all;
-use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData, TopicStatsTable};
+use protocol::body::{
+    MessageQueue, PERM_READ, PERM_WRITE, QueueData, TopicConfig, TopicRouteData, TopicStatsTable,
+};
 use protocol::message::{property, push_property};
 use serde::Serialize;
 
@@ -25,72 +27,57 @@ pub(super) const PRODUCER: &str = "console_producer";
 const DEFAULT_QUEUES: i32 = 8;
 const MAX_QUEUES: i32 = 1024;
 
-/// The statistics of a topic, by broker name.
+/// Fetches the statistics of a topic, by broker name. Cached responses are reused for `ttl`.
 pub(super) async fn stats(
     cache: &AdminResponseCacheReader,
     route: &TopicRouteData,
     topic: &str,
-    fresh: std::time::Duration,
+    ttl: std::time::Duration,
 ) -> BTreeMap<String, CachedAdminResponse<TopicStatsTable>> {
-    let asked = route.queue_datas.iter().map(async |data| {
-        let known = match select_broker_addr(route, &data.broker_name) {
-            Some(address) => cache.topic_stats(&address, topic, fresh).await,
+    let requests = route.queue_datas.iter().map(async |data| {
+        let response = match select_broker_addr(route, &data.broker_name) {
+            Some(address) => cache.topic_stats(&address, topic, ttl).await,
             None => CachedAdminResponse::default(),
         };
-        (data.broker_name.clone(), known)
+        (data.broker_name.clone(), response)
     });
-    join_all(asked).await.into_iter().collect()
+    join_all(requests).await.into_iter().collect()
 }
 
 pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
-    let (known, table) = futures::join!(cache.topics(), cache.cluster_info());
-    let names = match known.require() {
+    let (topic_list, cluster_info) = futures::join!(cache.topics(), cache.cluster_info());
+    let all_names = match topic_list.require() {
         Ok(names) => names,
         Err(why) => return ConsolePageError::offline(why).show(&visit),
     };
+
     let kind = match visit.get("kind") {
         "retry" => "retry",
         "deadLetters" => "deadLetters",
         "system" => "system",
         _ => "normal",
     };
-    // Each cluster and each broker has a topic with its name.
-    let of_brokers = |name: &String| {
-        table.value.as_ref().is_some_and(|table| {
-            table.cluster_addr_table.contains_key(name)
-                || table.broker_addr_table.contains_key(name)
+
+    // Brokers create a topic named after each cluster and each broker. These are system topics.
+    let is_named_after_broker = |name: &String| {
+        cluster_info.value.as_ref().is_some_and(|info| {
+            info.cluster_addr_table.contains_key(name) || info.broker_addr_table.contains_key(name)
         })
     };
-    let is_wanted = |name: &&String| {
-        let of_name = match TopicKind::of(name) {
-            TopicKind::Normal if of_brokers(name) => "system",
+    let has_selected_kind = |name: &&String| {
+        let topic_kind = match TopicKind::of(name) {
+            TopicKind::Normal if is_named_after_broker(name) => "system",
             TopicKind::Normal => "normal",
             TopicKind::Retry => "retry",
             TopicKind::DeadLetters => "deadLetters",
             TopicKind::System => "system",
         };
-        of_name == kind
+        topic_kind == kind
     };
-    let names = names.iter().filter(is_wanted).cloned();
-    let paged = visit.paginate(names);
-    let rows = paged.names.iter().map(async |name| {
-        let route = cache.route(name).await.value;
-        let mut row = topics::TopicRow {
-            name: name.clone(),
-            kind: TopicKind::of(name),
-            queues: None,
-            sums: topics::TopicTotals::default(),
-        };
-        if let Some(Some(route)) = route.as_deref() {
-            let stats = stats(&cache, route, name, LIST_TTL).await;
-            let brokers = || route.queue_datas.iter();
-            let queues = brokers().map(|data| usize::try_from(data.write_queue_nums).unwrap_or(0));
-            row.queues = Some(queues.sum());
-            row.sums = topics::sums(brokers().map(|data| &data.broker_name), &stats);
-        }
-        row
-    });
+    let paged = visit.paginate(all_names.iter().filter(has_selected_kind).cloned());
+
+    let rows = paged.names.iter().map(|name| topic_row(&cache, name));
     let page = topics::TopicListPage {
         topics: join_all(rows).await,
         kind,
@@ -99,66 +86,116 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     visit.show("topics.html", &page)
 }
 
-/// The route of a topic, or the page that says why there is none.
+/// Builds a topic's row in the topic list. Its figures are unknown if the route is not available.
+async fn topic_row(cache: &AdminResponseCacheReader, name: &str) -> topics::TopicRow {
+    let route_response = cache.route(name).await.value;
+    let mut row = topics::TopicRow {
+        name: name.to_owned(),
+        kind: TopicKind::of(name),
+        queues: None,
+        sums: topics::TopicTotals::default(),
+    };
+
+    if let Some(Some(route)) = route_response.as_deref() {
+        let stats = stats(cache, route, name, LIST_TTL).await;
+        let brokers = || route.queue_datas.iter();
+        let queues = brokers().map(|data| usize::try_from(data.write_queue_nums).unwrap_or(0));
+        row.queues = Some(queues.sum());
+        row.sums = topics::sums(brokers().map(|data| &data.broker_name), &stats);
+    }
+    row
+}
+
+/// Returns the route of a topic, or an error page that explains why there is none.
 pub(super) async fn route(
     cache: &AdminResponseCacheReader,
     topic: &str,
 ) -> Result<TopicRouteData, ConsolePageError> {
     check_name(topic)?;
-    let known = cache.route(topic).await;
-    let route = known.require().map_err(ConsolePageError::offline)?;
+    let response = cache.route(topic).await;
+    let route = response.require().map_err(ConsolePageError::offline)?;
     Option::clone(&route)
         .ok_or_else(|| ConsolePageError::not_found(format!("No broker has the topic {topic}.")))
 }
 
+/// Builds the row of one broker on a topic's page.
+async fn broker_row(
+    cache: &AdminResponseCacheReader,
+    route: &TopicRouteData,
+    topic: &str,
+    data: &QueueData,
+) -> topics::TopicBrokerRow {
+    let address = select_broker_addr(route, &data.broker_name);
+    let config = match &address {
+        Some(address) => cache.topic_config(address, topic).await.value,
+        None => None,
+    };
+
+    topics::TopicBrokerRow {
+        broker: data.broker_name.clone(),
+        address,
+        read_queues: data.read_queue_nums,
+        write_queues: data.write_queue_nums,
+        perm: admin::perm_text(data.perm),
+        config: config.and_then(|config| (*config).clone()),
+    }
+}
+
+/// Returns the lag of a consumer group in each of its queues on these brokers.
+async fn lag_by_queue(
+    cache: &AdminResponseCacheReader,
+    brokers: &[topics::TopicBrokerRow],
+    group: &str,
+) -> BTreeMap<MessageQueue, i64> {
+    let addresses = brokers.iter().filter_map(|broker| broker.address.as_ref());
+    let requests = addresses.map(|address| cache.progress(address, group, DETAIL_TTL));
+    let responses = join_all(requests).await;
+
+    let mut lags = BTreeMap::new();
+    for progress in responses
+        .iter()
+        .filter_map(|response| response.value.as_ref())
+    {
+        for (queue, offsets) in progress.stats.offset_table.iter() {
+            lags.insert(queue.clone(), offsets.lag());
+        }
+    }
+    lags
+}
+
+/// Collects the data of a topic's page.
 async fn page(
     visit: &ConsoleRequestContext,
     cache: &AdminResponseCacheReader,
     name: &str,
 ) -> Result<topics::TopicDetailPage, ConsolePageError> {
     let route = route(cache, name).await?;
-    let configs = join_all(route.queue_datas.iter().map(async |data| {
-        let address = select_broker_addr(&route, &data.broker_name);
-        let config = match &address {
-            Some(address) => cache.topic_config(address, name).await.value,
-            None => None,
-        };
-        topics::TopicBrokerRow {
-            broker: data.broker_name.clone(),
-            address,
-            read_queues: data.read_queue_nums,
-            write_queues: data.write_queue_nums,
-            perm: admin::perm_text(data.perm),
-            config: config.and_then(|config| (*config).clone()),
-        }
-    }));
-    let (stats, configs, (groups, knows_all_groups)) = futures::join!(
+    let broker_rows = route
+        .queue_datas
+        .iter()
+        .map(|data| broker_row(cache, &route, name, data));
+    let (stats, brokers, (mut groups, knows_all_groups)) = futures::join!(
         stats(cache, &route, name, DETAIL_TTL),
-        configs,
+        join_all(broker_rows),
         cache.groups_of(name)
     );
+
+    // The queues show the lag of the selected group, which is the first group by default.
     let group = match visit.get("group") {
         "" => groups.first().cloned(),
-        chosen => groups.get(chosen).cloned(),
+        selected => groups.get(selected).cloned(),
     };
-    let mut behind = BTreeMap::new();
-    if let Some(group) = &group {
-        let addresses = configs.iter().filter_map(|config| config.address.as_ref());
-        let asked = addresses.map(|address| cache.progress(address, group, DETAIL_TTL));
-        for progress in join_all(asked)
-            .await
-            .iter()
-            .filter_map(|known| known.value.as_ref())
-        {
-            let offsets = progress.stats.offset_table.iter();
-            behind.extend(offsets.map(|(queue, o)| (queue.clone(), o.lag())));
-        }
-    }
-    let queues = topics::queues(&stats, &behind);
+    let lags = match &group {
+        Some(group) => lag_by_queue(cache, &brokers, group).await,
+        None => BTreeMap::new(),
+    };
+    let queues = topics::queues(&stats, &lags);
+
+    // The groups that consume the lite topics of this topic are listed too.
+    let lite = lite::parent(cache, name, &brokers, visit.get("lite")).await;
+    groups.extend(lite.iter().flat_map(|lite| lite.groups.clone()));
+
     let kind = TopicKind::of(name);
-    let lite = lite::parent(cache, name, &configs, visit.get("lite")).await;
-    let bound = lite.iter().flat_map(|lite| lite.groups.clone());
-    let groups = BTreeSet::from_iter(groups.into_iter().chain(bound));
     Ok(topics::TopicDetailPage {
         name: name.to_owned(),
         kind,
@@ -167,7 +204,7 @@ async fn page(
             &stats,
         ),
         hot: topics::hot(&queues),
-        brokers: configs,
+        brokers,
         queues,
         groups: groups.into_iter().collect(),
         knows_all_groups,
@@ -184,13 +221,13 @@ pub(super) async fn detail(Path(name): Path<String>, visit: ConsoleRequestContex
     }
 }
 
-/// What a deletion destroys.
+/// The page that shows what deleting a topic would destroy.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct DeleteTopicPreview {
     #[serde(flatten)]
     topic: topics::TopicDetailPage,
-    /// Messages that some group has not consumed yet, by group.
+    /// The number of messages that each group has not consumed yet; `None` if it is unknown.
     unconsumed: Vec<(String, Option<i64>)>,
 }
 
@@ -203,21 +240,25 @@ pub(super) async fn preview_delete(
         Ok(topic) => topic,
         Err(problem) => return problem.show(&visit),
     };
-    let unconsumed = topic.groups.iter().map(async |group| {
+
+    let group_lags = topic.groups.iter().map(async |group| {
         let addresses = topic
             .brokers
             .iter()
             .filter_map(|broker| broker.address.as_ref());
-        let known =
-            join_all(addresses.map(|address| cache.progress(address, group, DETAIL_TTL))).await;
-        let behind = known.iter().map(|known| {
-            let offsets = known.value.as_ref()?.stats.offset_table.iter();
-            let of_topic = offsets.filter(|(queue, _)| queue.topic == name);
-            Some(of_topic.map(|(_, o)| o.lag()).sum::<i64>())
+        let requests = addresses.map(|address| cache.progress(address, group, DETAIL_TTL));
+        let responses = join_all(requests).await;
+
+        // The sum is unknown unless every broker has responded.
+        let broker_lags = responses.iter().map(|response| {
+            let queues = response.value.as_ref()?.stats.offset_table.iter();
+            let topic_queues = queues.filter(|(queue, _)| queue.topic == name);
+            Some(topic_queues.map(|(_, offsets)| offsets.lag()).sum::<i64>())
         });
-        (group.clone(), behind.sum())
+        (group.clone(), broker_lags.sum())
     });
-    let unconsumed = join_all(unconsumed).await;
+    let unconsumed = join_all(group_lags).await;
+
     visit.show("delete.html", &DeleteTopicPreview { topic, unconsumed })
 }
 
@@ -226,6 +267,7 @@ pub(super) async fn delete(Path(name): Path<String>, change: ClusterChangeFormRe
         return ConsolePageError::bad_request("Type the name of the topic to delete it.")
             .show(&change.context);
     }
+
     let cache = change.reader();
     let admin = change.context.cluster.admin();
     let masters = match cache.masters().await {
@@ -235,9 +277,11 @@ pub(super) async fn delete(Path(name): Path<String>, change: ClusterChangeFormRe
     if let Err(error) = admin.require_topic_masters(&name, None).await {
         return ConsolePageError::bad_gateway(error).show(&change.context);
     }
+
     let (brokers, addresses): (Vec<_>, Vec<_>) = masters.into_iter().unzip();
     let results = outcomes(brokers, admin.delete_topic(&addresses, &name, None).await);
     change.context.cluster.invalidate(&name);
+
     change.results(&ClusterChangeResultsPage::new(
         "Delete topic",
         &name,
@@ -246,7 +290,7 @@ pub(super) async fn delete(Path(name): Path<String>, change: ClusterChangeFormRe
     ))
 }
 
-/// The settings that are filled in.
+/// Returns a patch with the topic settings that are filled in on the form.
 fn settings(change: &ClusterChangeFormRequest) -> Result<TopicConfigPatch, ConsolePageError> {
     let queues = change
         .number::<i32>("queues")
@@ -256,6 +300,7 @@ fn settings(change: &ClusterChangeFormRequest) -> Result<TopicConfigPatch, Conso
             "A topic has 1 to {MAX_QUEUES} queues on each broker."
         )));
     }
+
     let mut patch = TopicConfigPatch {
         read_queues: queues,
         write_queues: queues,
@@ -268,13 +313,15 @@ fn settings(change: &ClusterChangeFormRequest) -> Result<TopicConfigPatch, Conso
         },
         ..TopicConfigPatch::default()
     };
+
     if let kind @ ("FIFO" | "DELAY" | "TRANSACTION" | "LITE") = change.get("type") {
         patch.attributes = BTreeMap::from([("message.type".to_owned(), kind.to_owned())]);
     }
     Ok(patch)
 }
 
-/// What a form would do on these brokers. They are asked, because the cache may be outdated.
+/// Returns the changes that the form would make on `masters`. Reads their current settings
+/// directly, because the cache may be stale.
 async fn plan(
     change: &ClusterChangeFormRequest,
     name: &str,
@@ -282,12 +329,15 @@ async fn plan(
 ) -> Result<Vec<BrokerTopicConfigDiff>, ConsolePageError> {
     let patch = settings(change)?;
     let addresses = Vec::from_iter(masters.values().cloned());
-    let default = TopicConfig::new(name, DEFAULT_QUEUES, PERM_READ | PERM_WRITE);
+    let default_config = TopicConfig::new(name, DEFAULT_QUEUES, PERM_READ | PERM_WRITE);
     let admin = change.context.cluster.admin();
-    let planned = admin.plan_topic_patch(&addresses, &default, &patch).await;
-    planned.map_err(ConsolePageError::bad_gateway)
+    let diffs = admin
+        .plan_topic_patch(&addresses, &default_config, &patch)
+        .await;
+    diffs.map_err(ConsolePageError::bad_gateway)
 }
 
+/// Applies planned changes to a topic, and responds with the outcome on each server.
 async fn apply(
     change: &ClusterChangeFormRequest,
     title: &'static str,
@@ -311,12 +361,14 @@ pub(super) async fn create(change: ClusterChangeFormRequest) -> Response {
     if let Err(problem) = check_name(name) {
         return problem.show(&change.context);
     }
+
     let masters = match change.reader().masters().await {
         Ok(masters) => BTreeMap::from_iter(masters),
         Err(why) => return ConsolePageError::offline(why).show(&change.context),
     };
+
     let problem = match plan(&change, name, &masters).await {
-        // Creating a topic again would change its settings unasked.
+        // Creating an existing topic would silently change its settings.
         Ok(changes) if changes.iter().any(|c| c.before.is_some()) => ConsolePageError::new(
             StatusCode::CONFLICT,
             format!("The topic {name} exists already."),
@@ -332,13 +384,14 @@ pub(super) async fn change(Path(name): Path<String>, change: ClusterChangeFormRe
         Ok(route) => route_brokers(&route),
         Err(problem) => return problem.show(&change.context),
     };
-    let is_refused =
+
+    let is_unconfirmed_hiding =
         |c: &BrokerTopicConfigDiff| c.hiding_reason().is_some() && change.get("hide").is_empty();
     let problem = match plan(&change, &name, &masters).await {
         Ok(changes) if changes.iter().any(|c| c.before.is_none()) => {
             ConsolePageError::not_found(format!("A broker no longer has the topic {name}."))
         }
-        Ok(changes) if changes.iter().any(is_refused) => ConsolePageError::bad_request(
+        Ok(changes) if changes.iter().any(is_unconfirmed_hiding) => ConsolePageError::bad_request(
             "Consumers could no longer read this topic. Confirm that in the form.",
         ),
         Ok(changes) => return apply(&change, "Change topic", &name, masters, &changes).await,
@@ -347,7 +400,7 @@ pub(super) async fn change(Path(name): Path<String>, change: ClusterChangeFormRe
     problem.show(&change.context)
 }
 
-/// Why a message was not sent, or not sent again.
+/// The reason why sending or resending a message has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConsoleSendError {
     #[error("No master has a writable queue for this topic.")]
@@ -370,64 +423,46 @@ pub(super) async fn send(Path(name): Path<String>, change: ClusterChangeFormRequ
         Ok(route) => route,
         Err(problem) => return problem.show(&change.context),
     };
+
     let queues = publish_queues(&route, &name);
-    let now = u64::try_from(crate::cache::now_ms()).unwrap_or(0);
-    let chosen = match change.get("lite") {
+    let now_ms = u64::try_from(crate::cache::now_ms()).unwrap_or(0);
+    let admin = change.context.cluster.admin();
+
+    // A lite topic determines its queue. For other messages, the clock picks an arbitrary one.
+    let destination = match change.get("lite") {
         "" => queues
-            .get(usize::try_from(now).unwrap_or(0) % queues.len().max(1))
+            .get(usize::try_from(now_ms).unwrap_or(0) % queues.len().max(1))
             .ok_or(ConsoleSendError::NoWritableQueue),
-        name => change
-            .context
-            .cluster
-            .admin()
-            .lite_topic_queue(&queues, name)
-            .await
-            .map_err(ConsoleSendError::from)
-            .and_then(|queue| {
-                queue.ok_or_else(|| ConsoleSendError::LiteTopicNotWritable(name.to_owned()))
-            }),
+        lite_topic => match admin.lite_topic_queue(&queues, lite_topic).await {
+            Ok(Some(destination)) => Ok(destination),
+            Ok(None) => Err(ConsoleSendError::LiteTopicNotWritable(
+                lite_topic.to_owned(),
+            )),
+            Err(error) => Err(ConsoleSendError::from(error)),
+        },
     };
-    let (queue, address) = match chosen {
-        Ok(chosen) => chosen,
+    let (queue, address) = match destination {
+        Ok(destination) => destination,
         Err(why) => return ConsolePageError::bad_request(why.to_string()).show(&change.context),
     };
-    let mut properties = Vec::new();
-    for (name, value) in [
-        (property::TAGS, change.get("tag")),
-        (property::KEYS, change.get("keys")),
-        (protocol::lite::LITE_TOPIC_PROPERTY, change.get("lite")),
-    ] {
-        if !value.is_empty() {
-            push_property(&mut properties, name, value.as_bytes());
-        }
-    }
-    push_property(
-        &mut properties,
-        property::UNIQ_KEY,
-        unique_id(now).as_bytes(),
-    );
-    push_property(&mut properties, property::WAIT, b"true");
+
+    let properties = message_properties(&change, now_ms);
     let body = change.get("body").as_bytes();
-    let sent = send_to(
-        change.context.cluster.admin(),
-        PRODUCER,
-        queue,
-        address,
-        &properties,
-        body,
-    )
-    .await;
-    let mut back = format!("/topics/{}", encoded(&name));
-    if let Ok(sent) = &sent {
-        back = format!(
+    let response = send_to(admin, PRODUCER, queue, address, &properties, body).await;
+
+    // Link to the new message, or back to the topic if the request has failed.
+    let back = match &response {
+        Ok(sent) => format!(
             "/messages/{}/{}/{}/{}",
             encoded(&name),
             encoded(&queue.broker_name),
             sent.header.queue_id,
             sent.header.queue_offset
-        );
-    }
-    let result = sent.map_err(ConsoleSendError::from).and_then(|sent| {
+        ),
+        Err(_) => format!("/topics/{}", encoded(&name)),
+    };
+
+    let result = response.map_err(ConsoleSendError::from).and_then(|sent| {
         let detail = format!("{}, offset {}", sent.status, sent.header.queue_offset);
         send_outcome(&sent, detail)
     });
@@ -440,7 +475,27 @@ pub(super) async fn send(Path(name): Path<String>, change: ClusterChangeFormRequ
     ))
 }
 
-/// A send that is not acknowledged is shown as a failure.
+/// Encodes the properties of the test message that the form describes.
+fn message_properties(change: &ClusterChangeFormRequest, now_ms: u64) -> Vec<u8> {
+    let mut properties = Vec::new();
+    for (name, value) in [
+        (property::TAGS, change.get("tag")),
+        (property::KEYS, change.get("keys")),
+        (protocol::lite::LITE_TOPIC_PROPERTY, change.get("lite")),
+    ] {
+        if !value.is_empty() {
+            push_property(&mut properties, name, value.as_bytes());
+        }
+    }
+
+    let message_id = unique_id(now_ms);
+    push_property(&mut properties, property::UNIQ_KEY, message_id.as_bytes());
+    push_property(&mut properties, property::WAIT, b"true");
+    properties
+}
+
+/// Returns `detail` as a success if the broker has acknowledged the message, and as an error
+/// otherwise.
 pub(super) fn send_outcome(sent: &SendResult, detail: String) -> Result<String, ConsoleSendError> {
     if sent.is_acknowledged() {
         Ok(detail)
@@ -449,13 +504,14 @@ pub(super) fn send_outcome(sent: &SendResult, detail: String) -> Result<String, 
     }
 }
 
-/// A name as a part of an address.
+/// Percent-encodes a name for use as a segment of a URL path.
 pub(super) fn encoded(name: &str) -> String {
     form_urlencoded::byte_serialize(name.as_bytes())
         .collect::<String>()
         .replace('+', "%20")
 }
 
+/// Lists the outcome of a topic change on each of `brokers`, and then on the name servers.
 fn outcomes<T>(
     brokers: Vec<String>,
     report: TopicChangeResultsByServer<T>,

@@ -3,7 +3,8 @@ use protocol::health::ExhaustedQuota;
 use super::*;
 use crate::observation::{BrokerState, ConsumerGroupObservation, NameServerObservation};
 
-/// Two name servers, and the group `a` with a synchronous master `m` and a slave `s`.
+/// Returns a healthy cluster: two name servers, and the group `a` with a synchronous master `m` and
+/// a slave `s`.
 fn healthy() -> ClusterObservation {
     let name_server = |name: &str| NameServerObservation {
         name: name.to_owned(),
@@ -67,7 +68,8 @@ fn fail_sends(cluster: &mut ClusterObservation) {
     first(cluster).recent_send_failures = [("SYSTEM_BUSY".to_owned(), 3)].into();
 }
 
-/// A change of the healthy cluster, the brokers that are then online and expected, and the messages.
+/// A test case: a change to the healthy cluster, the resulting numbers of online and expected
+/// brokers, and the resulting messages.
 type Case = (
     fn(&mut ClusterObservation),
     (usize, usize),
@@ -99,7 +101,7 @@ const CASES: &[Case] = &[
         (0, 0),
         &["No broker is registered."],
     ),
-    // Another name server still has `a`.
+    // Another name server still lists the group `a`.
     (
         |c| c.name_servers[0].missing_broker_groups = ProbeResult::Ok(vec!["a".into(), "b".into()]),
         (2, 3),

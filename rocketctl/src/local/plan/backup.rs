@@ -1,14 +1,14 @@
-//! The init container and the sidecar for backups as local processes.
+//! Runs the restore init container and the backup sidecar as local processes.
 //!
-//! A directory stands for each bucket, as one stands for each volume. A file from production must
-//! not restore production's messages here, and then write into its backups.
+//! Each S3 bucket is replaced by a local directory, as each volume is. Otherwise, running a
+//! production manifest locally would restore production's messages and then write into its backups.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::Container;
+use k8s_openapi::api::core::v1::{Container, PodSpec};
 use operator_core::build::{BACKUP_PORT, DesiredKubeObjects, RESTORE};
 
 use super::{LocalPodWithAddress, environment, expand, map_argument, pod_spec};
@@ -16,10 +16,10 @@ use crate::state::BUCKETS;
 use crate::state::network::LocalPodAddressAllocator;
 use crate::state::secrets::KubeSecretsByName;
 
-/// The place of the sidecar's port among those of its pod, behind the broker's.
+/// The index of the sidecar's port in its pod's block of ports, after the broker's ports.
 const PORT_INDEX: usize = 6;
 
-/// A command of `rocketctl` that belongs to a pod.
+/// A `rocketctl` process that replaces a pod's init container or sidecar.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LocalHelperContainerSpec {
     pub(crate) args: Vec<String>,
@@ -28,7 +28,8 @@ pub(crate) struct LocalHelperContainerSpec {
     pub(crate) directories: Vec<PathBuf>,
 }
 
-/// Whether this is the operator's container with this name, and not one of the user's.
+/// Whether `container` is the operator's own container with this name, rather than one that the
+/// user added.
 pub(super) fn is_ours(container: &Container, name: &str) -> bool {
     let image = container.image.as_deref().unwrap_or_default();
     container.name == name && image.contains("/rocketctl:")
@@ -42,7 +43,7 @@ pub(super) fn sidecar_port(
     Ok(addresses.port(pod.loopback_address_index, PORT_INDEX, in_kubernetes))
 }
 
-/// The arguments of [`super::make_pod`].
+/// Plans the helper containers of one pod. The fields are arguments of [`super::make_pod`].
 pub(super) struct LocalHelperContainerPlanner<'a> {
     pub(super) pod: &'a LocalPodWithAddress<'a>,
     pub(super) all_pods: &'a [LocalPodWithAddress<'a>],
@@ -57,35 +58,40 @@ impl LocalHelperContainerPlanner<'_> {
         Ok(SocketAddr::new(pod.ip, sidecar_port(self.addresses, pod)?).to_string())
     }
 
-    /// The container with this name, if the pod has it.
+    /// Plans the local process for the container with this name, or returns `None` if the pod has
+    /// no such container.
     pub(super) fn plan(&self, name: &str) -> Result<Option<LocalHelperContainerSpec>> {
         let spec = pod_spec(self.pod)?;
-        let mut all = spec
+        let mut containers = spec
             .init_containers
             .iter()
             .flatten()
             .chain(&spec.containers);
-        let Some(container) = all.find(|container| is_ours(container, name)) else {
+        let Some(container) = containers.find(|container| is_ours(container, name)) else {
             return Ok(None);
         };
-        let own = self.directory.join(&self.pod.name);
+
+        let pod_directory = self.directory.join(&self.pod.name);
         let mounts: BTreeMap<String, PathBuf> = container
             .volume_mounts
             .iter()
             .flatten()
-            .map(|mount| (mount.mount_path.clone(), own.join(&mount.name)))
+            .map(|mount| (mount.mount_path.clone(), pod_directory.join(&mount.name)))
             .collect();
         let variables = container.env.as_deref().unwrap_or_default();
         let mut local = LocalHelperContainerSpec {
             env: environment(self.pod, variables, self.secrets),
             ..LocalHelperContainerSpec::default()
         };
-        // The directory of the cluster is in that of its namespace.
+
+        // The cluster's directory is `ROOT/NAMESPACE/NAME`, and all clusters share the buckets in
+        // `ROOT`.
         let root = self
             .directory
             .ancestors()
             .nth(2)
             .context("no data directory")?;
+
         for argument in container.args.iter().flatten() {
             let argument = expand(argument, &local.env);
             local.args.push(match argument.split_once("=s3://") {
@@ -101,26 +107,44 @@ impl LocalHelperContainerPlanner<'_> {
                 None => map_argument(&argument, &mounts),
             });
         }
+
         if name == RESTORE {
-            let group = self
-                .all_pods
-                .iter()
-                .filter(|p| std::ptr::eq(p.stateful_set, self.pod.stateful_set));
-            for member in group.skip(1) {
-                local
-                    .args
-                    .push(format!("--members={}", self.sidecar_address(member)?));
-            }
-            let volume = spec.volumes.iter().flatten().find(|v| v.name == RESTORE);
-            let map = volume.and_then(|volume| Some(&volume.config_map.as_ref()?.name));
-            let mut maps = self.objects.config_maps.iter();
-            let data = maps
-                .find(|m| m.metadata.name.as_ref() == map)
-                .and_then(|m| m.data.as_ref());
-            let file =
-                |(key, text): (&String, &String)| (own.join(RESTORE).join(key), text.clone());
-            local.files = data.into_iter().flatten().map(file).collect();
+            self.add_restore_inputs(&mut local, spec)?;
         }
         Ok(Some(local))
+    }
+
+    /// Gives the restore process the sidecar addresses of all group members but the first, and the
+    /// files of its ConfigMap.
+    fn add_restore_inputs(
+        &self,
+        local: &mut LocalHelperContainerSpec,
+        spec: &PodSpec,
+    ) -> Result<()> {
+        let group = self
+            .all_pods
+            .iter()
+            .filter(|p| std::ptr::eq(p.stateful_set, self.pod.stateful_set));
+        for member in group.skip(1) {
+            let address = self.sidecar_address(member)?;
+            local.args.push(format!("--members={address}"));
+        }
+
+        let volume = spec.volumes.iter().flatten().find(|v| v.name == RESTORE);
+        let config_map_name = volume.and_then(|volume| Some(&volume.config_map.as_ref()?.name));
+        let data = self
+            .objects
+            .config_maps
+            .iter()
+            .find(|m| m.metadata.name.as_ref() == config_map_name)
+            .and_then(|m| m.data.as_ref());
+
+        let restore_directory = self.directory.join(&self.pod.name).join(RESTORE);
+        local.files = data
+            .into_iter()
+            .flatten()
+            .map(|(key, text)| (restore_directory.join(key), text.clone()))
+            .collect();
+        Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! The operator's observe → plan → execute, with processes in place of Kubernetes.
 //!
-//! The decisions are the operator's, as long as the servers answer. This file does what the API
-//! server and the StatefulSet controller would do.
+//! As long as the servers respond, the operator's own planner makes all decisions. This file does
+//! what the API server and the StatefulSet controller would do.
 //!
 //! A newer manifest may cancel a reconcile at any `await`.
 
@@ -31,22 +31,25 @@ use crate::manifest::ClusterManifest;
 use crate::state::secrets::{self, KubeSecretsByName, LocalClusterCredentialPaths};
 use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
 
-/// Time until the next reconcile, unless a pod changes before.
+/// The time until the next reconcile, unless a pod changes first.
 const REQUEUE_INTERVAL: Duration = Duration::from_millis(250);
-/// A ready server that gives no report for this long is taken to refuse the supervisor.
+/// If a ready server returns no report for this long, it is assumed to reject the supervisor's
+/// requests.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The revision of every StatefulSet, and of the pods that need no restart.
 const CURRENT_REVISION: &str = "current";
 
-/// Users and TLS change in steps, so that the servers reach each other at any time.
-struct AuthAndTlsRolloutStep {
+/// One step of a change to users or TLS. These settings are rolled out in steps, so that the
+/// servers can reach each other at all times.
+struct SecurityStep {
     settings: SecuritySettings,
     secrets: KubeSecretsByName,
     admin: Arc<dyn ClusterAdmin>,
 }
 
-/// Whether the next step is safe without reports, which servers refuse if their access control was
-/// set up by hand. Removing a group or changing one that elects its master never is.
+/// Whether it is safe to proceed based on health probes alone. Servers refuse to report their
+/// status if their access control was configured by hand. Without reports, it is never safe to
+/// remove a group or to change a group that elects its master.
 fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> bool {
     cluster.mode != ClusterMode::DLedger
         && !cluster.failover.is_wanted()
@@ -58,14 +61,30 @@ fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) ->
         && observed.pods.iter().all(|p| p.ready && !p.terminating)
 }
 
+/// Describes the removal of a broker group and its remedy, if the removal cannot continue without
+/// the user.
+fn scale_in_problem(plan: &ReconcilePlan) -> Option<String> {
+    let group = plan.scaling.scale_in.as_ref()?;
+    let is_stuck = group
+        .left
+        .as_ref()
+        .is_some_and(ScaleInBlockingBacklog::is_stuck);
+    let remedy = match group.remedy.as_deref() {
+        Some(remedy) if group.is_refused => remedy,
+        _ if is_stuck => SCALE_IN_REMEDY,
+        _ => return None,
+    };
+    Some(format!("{}: {remedy}", removal(group)))
+}
+
 impl LocalClusterSupervisor {
-    /// Reconciles until the cluster is as the manifest says.
+    /// Reconciles until the cluster matches the manifest, then applies its topics, consumer groups and
+    /// users.
     pub(super) async fn apply(&mut self, manifest: &ClusterManifest) -> Result<()> {
-        let is_first = self
-            .applied_resource
-            .replace(manifest.resource.clone())
-            .is_none();
-        // These have no effect on this computer.
+        let is_first = self.applied_resource.is_none();
+        self.applied_resource = Some(manifest.resource.clone());
+
+        // Pausing, hibernation and the image check do not apply to a local cluster.
         let cluster = ValidatedClusterSpec {
             paused: false,
             hibernated: false,
@@ -76,59 +95,15 @@ impl LocalClusterSupervisor {
             self.restore_groups(&cluster)?;
         }
         self.remove_surplus_pods().await;
+
         let mut step = self.begin_step(manifest, &self.observe_pods())?;
-        let mut last_answered = Instant::now();
-        let refusals = loop {
-            let mut pod_changes = self.status_store.subscribe();
-            let mut observed = self.observe_pods();
-            if effective_security(&cluster, &observed) != step.settings {
-                step = self.begin_step(manifest, &observed)?;
-            }
-            observe(&*step.admin, &cluster, &mut observed).await;
-            self.adapt_reports(&mut observed);
-            if observed.pods.iter().all(|p| !p.ready || p.server.is_some()) {
-                last_answered = Instant::now();
-            }
-            let probes_only =
-                last_answered.elapsed() > REPORT_TIMEOUT && probes_suffice(&cluster, &observed);
-            if probes_only {
-                // As for a new cluster, the plan then has the final objects and no restarts.
-                observed.stateful_sets.clear();
-                observed.records.clear();
-            }
-            let mut plan = plan(&cluster, &observed);
-            if let Some(refusal) = plan.refusals.first().filter(|_| plan.held) {
-                anyhow::bail!(refusal.message.clone());
-            }
-            // The plan has compared the pods with the old objects.
-            if self.apply_objects(&plan, &step.secrets).await? {
-                continue;
-            }
-            self.adapt_member_address(&mut plan);
-            let report = execute(&*step.admin, &plan, &observed).await;
-            for restart in plan.restarts() {
-                self.restart(&restart.pod);
-            }
-            if probes_only && let Some(pod) = self.next_outdated(&cluster, &observed) {
-                self.restart(&pod);
-                continue;
-            }
-            // A start needs only the probes, too.
-            if probes_only || is_first && observed.pods.iter().all(|p| p.ready && !p.terminating) {
-                plan.waiting = Waits::default();
-            }
-            self.report_progress(&plan, report);
-            if plan.is_converged()
-                && plan.configure.is_empty()
-                && plan.cluster.broker.staged.is_empty()
-                && plan.cluster.failover.is_settled()
-            {
-                break plan.refusals;
-            }
-            let _ = tokio::time::timeout(REQUEUE_INTERVAL, pod_changes.changed()).await;
-        };
+        let final_plan = self
+            .converge(manifest, &cluster, &mut step, is_first)
+            .await?;
         self.apply_metadata(manifest, &step).await?;
-        if let Some(refusal) = refusals
+
+        if let Some(refusal) = final_plan
+            .refusals
             .iter()
             .find(|r| r.reason == RefusalReason::RolledBack)
         {
@@ -139,6 +114,79 @@ impl LocalClusterSupervisor {
         Ok(())
     }
 
+    /// Repeats observing, planning and executing until nothing is left to do, and returns the last plan.
+    ///
+    /// `step` is advanced as security settings are rolled out. `is_first` says whether this is the
+    /// first manifest since the supervisor started.
+    async fn converge(
+        &mut self,
+        manifest: &ClusterManifest,
+        cluster: &ValidatedClusterSpec,
+        step: &mut SecurityStep,
+        is_first: bool,
+    ) -> Result<ReconcilePlan> {
+        let mut last_reported_at = Instant::now();
+        loop {
+            // Subscribe before observing, so that no change is missed.
+            let mut pod_changes = self.status_store.subscribe();
+            let mut observed = self.observe_pods();
+            if effective_security(cluster, &observed) != step.settings {
+                *step = self.begin_step(manifest, &observed)?;
+            }
+            observe(&*step.admin, cluster, &mut observed).await;
+            self.adapt_reports(&mut observed);
+
+            // Fall back to the health probes if ready servers keep refusing to report.
+            if observed.pods.iter().all(|p| !p.ready || p.server.is_some()) {
+                last_reported_at = Instant::now();
+            }
+            let probes_only =
+                last_reported_at.elapsed() > REPORT_TIMEOUT && probes_suffice(cluster, &observed);
+            if probes_only {
+                // Plan as for a new cluster, which yields the final objects and no restarts.
+                observed.stateful_sets.clear();
+                observed.records.clear();
+            }
+
+            let mut plan = plan(cluster, &observed);
+            if plan.held
+                && let Some(refusal) = plan.refusals.first()
+            {
+                bail!(refusal.message.clone());
+            }
+            // If the objects change, the plan is stale: it compared the pods with the old objects.
+            if self.apply_objects(&plan, &step.secrets).await? {
+                continue;
+            }
+
+            self.adapt_member_address(&mut plan);
+            let report = execute(&*step.admin, &plan, &observed).await;
+            for restart in plan.restarts() {
+                self.restart(&restart.pod);
+            }
+            if probes_only && let Some(pod) = self.next_outdated(cluster, &observed) {
+                self.restart(&pod);
+                continue;
+            }
+
+            // The initial start is also complete as soon as all probes succeed.
+            let has_started = is_first && observed.pods.iter().all(|p| p.ready && !p.terminating);
+            if probes_only || has_started {
+                plan.waiting = Waits::default();
+            }
+            self.report_progress(&plan, report);
+
+            let is_finished = plan.is_converged()
+                && plan.configure.is_empty()
+                && plan.cluster.broker.staged.is_empty()
+                && plan.cluster.failover.is_settled();
+            if is_finished {
+                return Ok(plan);
+            }
+            let _ = tokio::time::timeout(REQUEUE_INTERVAL, pod_changes.changed()).await;
+        }
+    }
+
     fn restart(&mut self, name: &str) {
         if let Some(pod) = self.desired_pod(name).cloned()
             && let Some(handle) = self.pods.get_mut(name)
@@ -147,8 +195,8 @@ impl LocalClusterSupervisor {
         }
     }
 
-    /// The next pod to restart, slaves before their master. A broker that does not answer gets
-    /// dynamic keys only by a restart.
+    /// The next pod to restart, slaves before their master. A broker that returns no reports also
+    /// needs a restart to pick up changed dynamic keys.
     fn next_outdated(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -162,47 +210,50 @@ impl LocalClusterSupervisor {
         })
     }
 
-    /// Recalls the groups of the last run, so that a group which is added to a stopped cluster gets
-    /// the topics, too, and an unfinished removal goes on. Failover is turned on or off only in
-    /// a running cluster.
+    /// Restores the broker groups of the previous run. That way, a group that is added to a stopped
+    /// cluster also gets the topics, and an unfinished removal continues. Failover is also
+    /// restored, because it can only be turned on or off in a running cluster.
     fn restore_groups(&mut self, cluster: &ValidatedClusterSpec) -> Result<()> {
         if let Some(groups) = self.directory.groups()? {
-            let mut last = cluster.clone();
+            let mut previous = cluster.clone();
             let pools = groups
                 .keys()
                 .map(|group| (*group, cluster.broker.pool(*group)));
-            last.broker.groups = pools.collect();
-            last.broker.closed = groups
+            previous.broker.groups = pools.collect();
+            previous.broker.closed = groups
                 .into_iter()
                 .filter_map(|(group, reason)| Some((group, reason?)))
                 .collect();
-            last.failover = self.directory.failover()?;
-            last.broker.migration = self.directory.migration()?;
-            self.applied_objects = build(&last);
+            previous.failover = self.directory.failover()?;
+            previous.broker.migration = self.directory.migration()?;
+            self.applied_objects = build(&previous);
         }
         Ok(())
     }
 
-    /// Stores the Secrets that the servers need next, and makes a client with them.
+    /// Begins the next security step: stores the Secrets that the servers need for it, and creates
+    /// an admin client that uses them.
     fn begin_step(
         &self,
         manifest: &ClusterManifest,
         observed: &ObservedCluster,
-    ) -> Result<AuthAndTlsRolloutStep> {
+    ) -> Result<SecurityStep> {
         let mut cluster = manifest.cluster.clone();
         cluster.security = effective_security(&cluster, observed);
         let path = &self.directory.path;
         let users = manifest.topics_groups_and_users.users();
         let now = jiff::Timestamp::now().as_second();
         let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
+
         let access = LocalClusterCredentialPaths::new(path, &cluster.name, &cluster.security);
-        // Without `spec.security`, the credentials on the command line count.
+        // Without `spec.security`, the credentials from the command line are used.
         let mut config = if access.is_open() {
             crate::client::client("")
         } else {
             operator_executor::client_config()
         };
         access.complete(&mut config)?;
+
         self.status_store.change(|s| {
             if s.revision > 0 {
                 s.phase = LocalClusterPhase::Updating;
@@ -212,7 +263,8 @@ impl LocalClusterSupervisor {
             s.scale_in = None;
             s.access = access;
         });
-        Ok(AuthAndTlsRolloutStep {
+
+        Ok(SecurityStep {
             settings: cluster.security,
             secrets,
             admin: RemotingClusterAdmin::default().with_client(&RemotingClient::new(config)),
@@ -223,7 +275,7 @@ impl LocalClusterSupervisor {
         self.desired_pods.iter().find(|pod| pod.name == name)
     }
 
-    /// What Kubernetes would report.
+    /// Builds the observation that Kubernetes would report for the local pods.
     fn observe_pods(&self) -> ObservedCluster {
         let mut stateful_sets = self.applied_objects.stateful_sets.clone();
         for set in &mut stateful_sets {
@@ -231,9 +283,10 @@ impl LocalClusterSupervisor {
                 update_revision: Some(CURRENT_REVISION.to_owned()),
                 ..StatefulSetStatus::default()
             });
-            // Directories have no size.
+            // Local directories have no size, so there are no volume claims to observe.
             set.spec.get_or_insert_default().volume_claim_templates = None;
         }
+
         let states = self.status_store.state().pods;
         ObservedCluster {
             now: jiff::Timestamp::now(),
@@ -272,25 +325,30 @@ impl LocalClusterSupervisor {
         })
     }
 
-    /// Corrects what servers report differently than they would in a pod.
+    /// Adjusts the parts of the servers' reports that differ from what they would report in
+    /// Kubernetes.
     fn adapt_reports(&self, observed: &mut ObservedCluster) {
-        // On a single address, a broker learns of a new name server only by a restart. So that
-        // restart can wait neither for its registration nor for the name server's readiness.
-        let has_old_list = |pod: &LocalPodSpec| {
+        // When pods share one address, a broker learns of a new name server only by restarting.
+        // That restart therefore cannot wait for the broker to register there, or for the name
+        // server to become ready.
+        let has_stale_list = |pod: &LocalPodSpec| {
             self.desired_pod(&pod.name)
                 .is_some_and(|new| new.fixed_name_servers() != pod.fixed_name_servers())
         };
-        let lists_change = self.pods.values().any(|handle| has_old_list(&handle.pod));
+        let is_any_list_stale = self.pods.values().any(|handle| has_stale_list(&handle.pod));
+
         for pod in &mut observed.pods {
             if let (Some(report), Some(handle)) = (&mut pod.server, self.pods.get(&pod.name)) {
                 report.config_hash.clone_from(&handle.pod.config_hash);
-                report.registered |= has_old_list(&handle.pod);
-                pod.ready |= lists_change && handle.pod.program == LocalPodProgramKind::NameServer;
+                report.registered |= has_stale_list(&handle.pod);
+                pod.ready |=
+                    is_any_list_stale && handle.pod.program == LocalPodProgramKind::NameServer;
             }
         }
     }
 
-    /// On a single address, the members of a dledger group do not have the standard port.
+    /// Replaces the address of a DLedger member that is being added with its local address. When
+    /// pods share one address, members do not use the standard port.
     fn adapt_member_address(&self, plan: &mut ReconcilePlan) {
         if let Some(DisruptivePlanStep::ChangeMembers(step)) = &mut plan.disruption
             && let PlannedMembershipChange::Add { id, address } = &mut step.change
@@ -301,8 +359,8 @@ impl LocalClusterSupervisor {
         }
     }
 
-    /// Starts and stops pods as the objects say, and restarts none. Returns whether the objects or
-    /// the set of pods have changed.
+    /// Starts and stops pods to match the plan's objects, but restarts none. Returns whether the
+    /// objects or the set of pods have changed.
     async fn apply_objects(
         &mut self,
         plan: &ReconcilePlan,
@@ -313,6 +371,7 @@ impl LocalClusterSupervisor {
         let mut addresses = self.addresses()?;
         let local = local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
         let desired: Vec<_> = local.pods.into_iter().map(Arc::new).collect();
+
         // The last call may have been cancelled before it reached every pod.
         let is_applied = |pod: &Arc<LocalPodSpec>| {
             self.pods
@@ -325,6 +384,8 @@ impl LocalClusterSupervisor {
         {
             return Ok(false);
         }
+
+        // Persist the new topology before any process sees it.
         let groups = broker
             .groups
             .keys()
@@ -336,9 +397,17 @@ impl LocalClusterSupervisor {
         directory.replace("hosts", local.hosts_file.as_bytes())?;
         let name_servers = local.name_servers.iter().map(ToString::to_string).collect();
         self.status_store.change(|s| s.name_servers = name_servers);
-        (self.applied_objects, self.desired_pods) = (plan.objects.clone(), desired.clone());
+
+        self.applied_objects = plan.objects.clone();
+        self.desired_pods = desired.clone();
         self.remove_surplus_pods().await;
-        for pod in &desired {
+        self.start_or_update_pods(&desired).await;
+        Ok(true)
+    }
+
+    /// Starts the pods that are missing, and updates those whose change needs no restart.
+    async fn start_or_update_pods(&mut self, desired: &[Arc<LocalPodSpec>]) {
+        for pod in desired {
             match self.pods.get_mut(&pod.name) {
                 Some(handle) if handle.pod != *pod && handle.pod.needs_no_restart(pod) => {
                     handle.update(pod)
@@ -346,14 +415,13 @@ impl LocalClusterSupervisor {
                 Some(_) => {}
                 None => {
                     self.start(pod);
-                    // Brokers register at once if the name servers listen already.
+                    // Wait until a name server listens, so that brokers can register immediately.
                     if pod.program == LocalPodProgramKind::NameServer {
                         self.status_store.wait_for_pod(&pod.name, |p| p.live).await;
                     }
                 }
             }
         }
-        Ok(true)
     }
 
     async fn remove_surplus_pods(&mut self) {
@@ -364,62 +432,56 @@ impl LocalClusterSupervisor {
         }
     }
 
+    /// Publishes what the reconcile is waiting for, and any problem that needs the user's attention.
     fn report_progress(&self, plan: &ReconcilePlan, report: PlanExecutionReport) {
-        let scale_in = plan.scaling.scale_in.as_ref();
         let refusal = plan.refusals.iter().chain(&report.refusals).next();
-        let stopped = plan
+        let mut waiting = plan.waiting.clone();
+        waiting.merge(report.waiting);
+        let waiting_for = refusal
+            .map(|refusal| refusal.message.clone())
+            .or_else(|| waiting.message().map(str::to_owned));
+
+        let refused_rollback = plan
             .refusals
             .iter()
             .find(|r| r.reason == RefusalReason::RollbackRefused);
-        let mut waiting = plan.waiting.clone();
-        waiting.merge(report.waiting);
+        let problem = scale_in_problem(plan)
+            .or_else(|| refused_rollback.map(|refusal| refusal.message.clone()));
+
         self.status_store.change(|s| {
-            s.waiting_for = refusal
-                .map(|refusal| refusal.message.clone())
-                .or_else(|| waiting.message().map(str::to_owned));
-            s.scale_in = scale_in.map(removal);
-            s.problem = scale_in
-                .and_then(|group| {
-                    let is_stuck = group
-                        .left
-                        .as_ref()
-                        .is_some_and(ScaleInBlockingBacklog::is_stuck);
-                    let remedy = group.remedy.as_deref().filter(|_| group.is_refused);
-                    let remedy = remedy.or(is_stuck.then_some(SCALE_IN_REMEDY))?;
-                    Some(format!("{}: {remedy}", removal(group)))
-                })
-                .or_else(|| stopped.map(|refusal| refusal.message.clone()))
-                .unwrap_or_default();
+            s.waiting_for = waiting_for;
+            s.scale_in = plan.scaling.scale_in.as_ref().map(removal);
+            s.problem = problem.unwrap_or_default();
         });
     }
 
-    /// Lets the brokers have the topics, consumer groups and users of the file.
-    async fn apply_metadata(
-        &self,
-        manifest: &ClusterManifest,
-        step: &AuthAndTlsRolloutStep,
-    ) -> Result<()> {
+    /// Creates or updates the manifest's topics, consumer groups and users on the brokers, and
+    /// deletes removed users.
+    async fn apply_metadata(&self, manifest: &ClusterManifest, step: &SecurityStep) -> Result<()> {
         // Without access control brokers have no users, whatever Secrets are in the file.
         let no_secrets = KubeSecretsByName::new();
-        let (secrets, gone) = match manifest.cluster.security.authentication {
+        let (secrets, removed_users) = match manifest.cluster.security.authentication {
             Some(_) => {
                 let in_use = secrets::user_secret_names(
                     &manifest.cluster,
                     &manifest.topics_groups_and_users.users(),
                 );
-                let gone = secrets::removed_users(&self.directory.path, &in_use)?;
-                (&step.secrets, gone)
+                let removed_users = secrets::removed_users(&self.directory.path, &in_use)?;
+                (&step.secrets, removed_users)
             }
             None => (&no_secrets, BTreeMap::new()),
         };
+
         let name_servers = self.status_store.state().name_servers.join(";");
-        let users = gone.values().cloned().collect();
-        let topics = &manifest.topics_groups_and_users;
-        topics
-            .apply(&name_servers, secrets, &manifest.cluster, &users)
+        let removed_names = removed_users.values().cloned().collect();
+        let metadata = &manifest.topics_groups_and_users;
+        metadata
+            .apply(&name_servers, secrets, &manifest.cluster, &removed_names)
             .await?;
-        // A user that is created again gets another password.
-        for secret in gone.keys() {
+
+        // Delete the Secrets of removed users, so that a user that is recreated gets a new
+        // password.
+        for secret in removed_users.keys() {
             let path = secrets::secret_dir(&self.directory.path, secret);
             std::fs::remove_dir_all(&path)
                 .with_context(|| format!("cannot delete {}", path.display()))?;

@@ -2,7 +2,8 @@ use serde_json::json;
 
 use super::*;
 
-/// What `kubectl` 1.36 sends for a value, as JSON; `!` if it refuses the file.
+/// YAML values, each with the JSON that `kubectl` 1.36 sends for it, or with `!` if `kubectl`
+/// rejects the file.
 #[rustfmt::skip]
 const SENT: &[(&str, &str)] = &[
     ("04", "4"),

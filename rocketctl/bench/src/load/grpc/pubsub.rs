@@ -13,18 +13,19 @@ use parking_lot::Mutex;
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
 
-use super::{GrpcBenchClient, ack_entry, checked, consumer_settings, producer_settings};
+use super::{GrpcBenchClient, ack_entry, consumer_settings, ensure_ok, producer_settings};
 use crate::load::pubsub::{BenchSubscribers, PubSubMessage, PubSubStats};
 use crate::load::{BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN, SendSchedule};
 
 /// Interval in which the end of a run is checked for missing responses and deliveries.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time for the first receives, so that new groups have begun before the first send.
+/// The time allowed for the first receives, so that new groups have started consuming before the
+/// first send.
 const SUBSCRIBE_TIME: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(
     load: &BenchWorkload,
-    at: SocketAddr,
+    address: SocketAddr,
     subscribers: BenchSubscribers,
 ) -> Result<BenchLoadReport> {
     let (BenchWorkloadKind::Send { body_size }, Some(rate)) =
@@ -34,88 +35,119 @@ pub(super) async fn run(
     };
     let topics = subscribers.topic_names(load);
     let stats = Arc::new(Mutex::new(PubSubStats::new(subscribers)?));
-    let began = Instant::now();
+    let started_at = Instant::now();
+
     let mut producers = Vec::new();
-    let mut consumers = JoinSet::new();
     for number in 0..load.connections {
-        let client = GrpcBenchClient::connect(at, number).await?;
+        let client = GrpcBenchClient::connect(address, number).await?;
         client.start(producer_settings(&topics)).await?;
         producers.push(client);
     }
+    let mut consumers =
+        start_consumers(load, address, subscribers, &topics, &stats, started_at).await?;
+    tokio::time::sleep(SUBSCRIBE_TIME).await;
+
+    let (mut schedule, timer) = SendSchedule::start(rate)?;
+    // SAFETY: An `OwnedFd` keeps its descriptor open and unchanged until it is dropped.
+    let timer = unsafe { AsyncFd::register(timer) }.map_err(std::io::Error::from)?;
+
+    // Sends at the scheduled rate for some time. Each send runs in a task of its own.
+    let mut send_for = async |duration: Duration| {
+        let send_deadline = Instant::now() + duration;
+        while Instant::now() < send_deadline {
+            let mut ready = timer.readable().await?;
+            let _ = rustix::io::read(timer.get_ref(), &mut [0u8; 8]);
+            ready.clear_ready();
+
+            while let Some((number, due)) = schedule.next_due(Instant::now()) {
+                let message = PubSubMessage::new(number, topics.len(), load.queues);
+                let client = producers[number as usize % producers.len()].clone();
+                let topic = topics[message.topic].clone();
+                let stats = Arc::clone(&stats);
+                let body = stats.lock().timed_body(*body_size, due - started_at).into();
+                stats.lock().sent(due);
+                tokio::spawn(async move {
+                    let tag = format!("t{}", message.tag);
+                    let keys = vec![format!("order-{}", message.key)];
+                    let result = client.send(&topic, number.into(), (tag, keys), body).await;
+                    stats.lock().acknowledged(due.elapsed(), result);
+                });
+            }
+        }
+        anyhow::Ok(())
+    };
+
+    send_for(load.warmup).await?;
+    let start = stats.lock().begin(load)?;
+    send_for(load.duration).await?;
+    let report = stats.lock().report(load, start)?;
+
+    // Wait for the outstanding responses and deliveries. A consumer only ends if it has failed.
+    let drain_deadline = Instant::now() + DRAIN;
+    while !stats.lock().is_idle() && Instant::now() < drain_deadline {
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+    }
+    if let Some(consumer_result) = consumers.try_join_next() {
+        consumer_result?.context("a consumer")?;
+    }
+    Ok(stats.lock().with_failures(report))
+}
+
+/// Connects the consumers, and starts a task for each topic of each consumer group. The clients of
+/// a group divide the topics among themselves.
+async fn start_consumers(
+    load: &BenchWorkload,
+    address: SocketAddr,
+    subscribers: BenchSubscribers,
+    topics: &[String],
+    stats: &Arc<Mutex<PubSubStats>>,
+    started_at: Instant,
+) -> Result<JoinSet<Result<()>>> {
     let groups = subscribers.group_names(load);
     let clients_per_group = subscribers.connections.div_ceil(groups.len());
+
+    let mut consumers = JoinSet::new();
     for (number, group) in groups
         .iter()
         .cycle()
         .take(subscribers.connections)
         .enumerate()
     {
-        let own = topics.iter().skip(number / groups.len());
-        let own: Vec<String> = own.step_by(clients_per_group).cloned().collect();
-        let client = GrpcBenchClient::connect(at, load.connections + number).await?;
-        let settings = consumer_settings(client_type::PUSH_CONSUMER, group, &own);
+        let index_in_group = number / groups.len();
+        let assigned_topics: Vec<String> = topics
+            .iter()
+            .skip(index_in_group)
+            .step_by(clients_per_group)
+            .cloned()
+            .collect();
+
+        let client = GrpcBenchClient::connect(address, load.connections + number).await?;
+        let settings = consumer_settings(client_type::PUSH_CONSUMER, group, &assigned_topics);
         client.start(settings).await?;
-        for topic in own {
+
+        for topic in assigned_topics {
             let client = client.clone();
-            let stats = Arc::clone(&stats);
-            consumers.spawn(consume(client, group.clone(), topic, stats, began));
+            let stats = Arc::clone(stats);
+            consumers.spawn(consume(client, group.clone(), topic, stats, started_at));
         }
     }
-    tokio::time::sleep(SUBSCRIBE_TIME).await;
-
-    let (mut schedule, timer) = SendSchedule::start(rate)?;
-    // SAFETY: An `OwnedFd` keeps its descriptor open and unchanged until it is dropped.
-    let timer = unsafe { AsyncFd::register(timer) }.map_err(std::io::Error::from)?;
-    let mut send_for = async |time: Duration| {
-        let end = Instant::now() + time;
-        while Instant::now() < end {
-            let mut ready = timer.readable().await?;
-            let _ = rustix::io::read(timer.get_ref(), &mut [0u8; 8]);
-            ready.clear_ready();
-            while let Some((number, due)) = schedule.next_due(Instant::now()) {
-                let message = PubSubMessage::new(number, topics.len(), load.queues);
-                let client = producers[number as usize % producers.len()].clone();
-                let topic = topics[message.topic].clone();
-                let stats = Arc::clone(&stats);
-                let body = stats.lock().timed_body(*body_size, due - began).into();
-                stats.lock().sent(due);
-                tokio::spawn(async move {
-                    let tag = format!("t{}", message.tag);
-                    let keys = vec![format!("order-{}", message.key)];
-                    let sent = client.send(&topic, number.into(), (tag, keys), body).await;
-                    stats.lock().acknowledged(due.elapsed(), sent);
-                });
-            }
-        }
-        anyhow::Ok(())
-    };
-    send_for(load.warmup).await?;
-    let start = stats.lock().begin(load)?;
-    send_for(load.duration).await?;
-    let report = stats.lock().report(load, start)?;
-
-    let end = Instant::now() + DRAIN;
-    while !stats.lock().is_idle() && Instant::now() < end {
-        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-    }
-    if let Some(ended) = consumers.try_join_next() {
-        ended?.context("a consumer")?;
-    }
-    Ok(stats.lock().with_failures(report))
+    Ok(consumers)
 }
 
+/// Receives and acknowledges the messages of one topic, until a receive fails.
 async fn consume(
     client: GrpcBenchClient,
     group: String,
     topic: String,
     stats: Arc<Mutex<PubSubStats>>,
-    began: Instant,
+    started_at: Instant,
 ) -> Result<()> {
     let request = ReceiveMessageRequest {
         auto_renew: true,
         invisible_duration: None,
         ..super::receive_request(&group, &topic, 32)
     };
+
     loop {
         let responses: Vec<ReceiveMessageResponse> =
             client.call("ReceiveMessage", &request).await?;
@@ -123,12 +155,15 @@ async fn consume(
             if let Some(status) = &response.status
                 && status.code != code::MESSAGE_NOT_FOUND
             {
-                checked(Some(status))?;
+                ensure_ok(Some(status))?;
             }
             let Some(message) = response.message else {
                 continue;
             };
-            stats.lock().delivered(began.elapsed(), &message.body);
+
+            stats.lock().delivered(started_at.elapsed(), &message.body);
+
+            // Acknowledge in the background, so that the next receive is not delayed.
             let entry = ack_entry(message).context("a message without a receipt handle")?;
             stats.lock().unanswered += 1;
             let client = client.clone();
@@ -136,8 +171,8 @@ async fn consume(
             let group = group.clone();
             let topic = topic.clone();
             tokio::spawn(async move {
-                let acknowledged = client.acknowledge(&group, &topic, &[entry]).await;
-                stats.lock().answered(acknowledged);
+                let result = client.acknowledge(&group, &topic, &[entry]).await;
+                stats.lock().answered(result);
             });
         }
     }
