@@ -5,9 +5,11 @@
 #   ./test.sh system    lints, more simulated histories, a full disk, stock clients, Docker, Kubernetes, instruction counts
 #   ./test.sh STAGE...  only these: unit, lint, seeds, disk, clients, containers, health, e2e, cost
 #
-# The system tier installs what it needs, and lists what this machine could not run; with CI=true
-# that is a failure. Caches (cargo's target directory, Kubernetes, clients) are outside the
-# repository. No step depends on the machine's speed.
+# The system tier installs what it needs, and lists the stages that this machine could not run. With
+# CI=true, a skipped stage is a failure.
+#
+# Caches (cargo's target directory, Kubernetes, clients) are outside the repository.
+# No step depends on the machine's speed.
 set -uo pipefail
 cd "$(dirname "$0")" || exit 2
 . tests/tools.sh
@@ -26,7 +28,7 @@ done
 use_target_dir . || exit 2
 
 passed=() failed=() skipped=()
-step() { # step NAME COMMAND...: runs a command, notes the result, and continues
+step() { # step NAME COMMAND...: runs a command, records the result, and continues
   local name=$1 began=$SECONDS; shift
   printf '\n==> %s: %s\n' "$name" "$*"
   if "$@" 2>&1 | print_and_save "$beside/step"; then passed+=("$(printf '%5d s  %s' $((SECONDS - began)) "$name")"); return; fi
@@ -37,7 +39,7 @@ step() { # step NAME COMMAND...: runs a command, notes the result, and continues
 print_and_save() { # print_and_save LOG: like tee, but interrupts the run once the output is a closed pipe
   tee "$1" || kill $$
 }
-reasons() { # reasons LOG: the lines that say what failed, for the summary at the end
+reasons() { # reasons LOG: prints the lines that say what failed, for the summary at the end
   grep -aE -A 1 '^FAIL |\.\.\. FAILED( |$)|panicked at |^error' "$1" | grep -v '^--$' | cut -c 1-300 | tail -n 20 | sed 's/^/           /'
 }
 skip() { skipped+=("$1: $2"); printf '\n==> skipped: %s: %s\n' "$1" "$2"; }
@@ -66,7 +68,7 @@ lacks() {
 may_install() { [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; }
 runs() { case " ${stages[*]} " in *" $1 "*) [ -z "$(lacks "$1")" ] ;; *) return 1 ;; esac; }
 
-# ---- background jobs: downloads, builds and simulations run at a low priority, and use the time in which tests wait.
+# ---- background jobs: downloads, builds and simulations run at a low priority, so they use the CPU while tests are waiting.
 beside=$(mktemp -d)
 in_memory=/dev/shm/rocketcluster-${beside##*/}
 clean_up() { # stops background jobs with all their processes
@@ -80,7 +82,7 @@ clean_up() { # stops background jobs with all their processes
   save_snapshot
 }
 job() { # job NAME: the body of a background job, in a session of its own
-  # Against other sessions and against pods, only the nice value of the autogroup counts: see sched(7).
+  # Only the autogroup's nice value lowers the priority relative to other sessions and pods: see sched(7).
   { nice >/proc/self/autogroup; } 2>/dev/null
   "$1"
   echo $? >"$beside/$1.code"
@@ -90,7 +92,7 @@ begin() { # begin NAME [NICE]: runs the function of this name in the background,
   printf '\n==> in the background: %s\n' "$1"
   : >"$beside/$1.log"
 
-  # It writes its process id before it leaves our process group, so that clean_up finds it after any interruption.
+  # The job writes its process id before it leaves our process group, so that clean_up finds it after any interruption.
   sh -c 'echo $$ >"$0" && exec setsid "$@"' "$beside/$1.pid" nice -n "${2:-19}" \
     bash -uo pipefail -c "$(declare -p stages triple beside; declare -f); job $1" >"$beside/$1.log" 2>&1 </dev/null &
   while [ ! -s "$beside/$1.pid" ] && kill -0 $! 2>/dev/null; do sleep 0.01; done
@@ -111,10 +113,10 @@ run_program() { # run_program SCRIPT: runs a test program, and prints its output
   rmdir "${1%/*}/printing"
   [ "$code" = 0 ]
 }
-unit_tests() { # also writes the time of each test to a file, slowest first
+unit_tests() { # runs the unit tier, and writes the time of each test to a file, slowest first
   local scripts=$beside/programs times=$ROCKETCLUSTER_CACHE/test-times.txt cores code
   cores=$(getconf _NPROCESSORS_ONLN)
-  # Stores go into memory where there is room and programs may run: one sync of a busy disk can take seconds.
+  # Put the stores into /dev/shm if it has room and allows executables, because one sync on a busy disk can take seconds.
   if mkdir -m 700 "$in_memory" 2>/dev/null && [ "$(df -Pk "$in_memory" | awk 'NR == 2 { print $4 }')" -ge $((4 << 20)) ] &&
     install -m 700 /dev/null "$in_memory/probe" && "$in_memory/probe" 2>/dev/null; then
     local -x TMPDIR=$in_memory
@@ -124,7 +126,7 @@ unit_tests() { # also writes the time of each test to a file, slowest first
     --config "target.'cfg(all())'.runner = ['$PWD/tests/defer.sh', '$scripts']" || return
   echo "cargo test --workspace --locked --doc" >"$scripts/rustdoc.sh"
   # The programs named `it` wait for real processes most of the time, so the others run meanwhile.
-  # In reverse order, the longest ones begin early.
+  # Sorting the names in reverse order starts the longest programs early.
   export -f run_program
   # shellcheck disable=SC2016
   local run=(bash -c 'run_program "$0"')
@@ -141,7 +143,7 @@ unit_tests() { # also writes the time of each test to a file, slowest first
   return "$code"
 }
 
-histories() { # of a broker, of clusters, of their scenarios, and of the operator
+histories() { # runs more seeds of the simulations: a broker, clusters, their scenarios, and the operator
   local run=(cargo test --workspace --locked) code=0
   SIMULATION_SEEDS=600..2000 "${run[@]}" --lib every_history || code=1
   SIMULATION_SEEDS=100..500 "${run[@]}" --test simulation every_history_of_a_cluster || code=1
@@ -151,23 +153,23 @@ histories() { # of a broker, of clusters, of their scenarios, and of the operato
 }
 
 triple=$(uname -m)-unknown-linux-gnu
-static() { # static binaries, which run in an empty image
+static() { # builds static binaries, which run in an empty image
   RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" "$@"
 }
 programs() { static --profile system -p rocketctl -p broker -p namesrv -p operator -p benchmarks; }
-release_broker() { static --release -p broker; } # only the broker is counted, so only it needs the slow build
+release_broker() { static --release -p broker; } # only the broker's instructions are counted, so only it needs the slow release build
 fetched() { # fetches what the clients, containers and e2e stages need besides our programs, unless it is in the cache
   if runs clients; then tests/clients/install.sh || return; fi
   if runs containers; then tests/containers/install.sh || return; fi
   if runs e2e; then tests/e2e/run.sh prepare; fi
 }
-suites() { # builds these test suites, and notes their paths
+suites() { # builds these test suites, and records the paths of their programs
   local name
   for name; do [ -s "$beside/$name.path" ] || tests/suite.sh "$name" >"$beside/$name.path" || return; done
 }
 clients() { (cd tests && UPSTREAM_SUITE=$(<"$beside/upstream.path") "$(<"$beside/clients.path")"); }
 containers() { CONTAINERS_SUITE=$(<"$beside/containers.path") tests/containers/run.sh; }
-health() { # most of the time, its tests wait for timeouts of the servers
+health() { # uses four threads, because these tests mostly wait for the servers' timeouts
   local promtool
   promtool=$(tests/alerts/run.sh --path) || return
   # shellcheck disable=SC2046
@@ -196,7 +198,7 @@ with_programs() {
 }
 
 run_stages() {
-  if runs clients || runs containers || runs e2e; then begin fetched 10; fi # before the builds, because it also waits for the network
+  if runs clients || runs containers || runs e2e; then begin fetched 10; fi # start downloading before the builds, because downloads mostly wait for the network
   for stage in "${stages[@]}"; do
     lack=$(lacks "$stage")
     if [ -n "$lack" ]; then skip "$stage" "$lack"; continue; fi
@@ -208,7 +210,7 @@ run_stages() {
         step "clippy of the system tests" cargo clippy --workspace --test clients --test containers --test health --test e2e --test upstream --locked -- -D warnings
         step "clippy without the simulation" cargo clippy -p runtime --features tokio --locked -- -D warnings
         step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
-        if command -v promtool apt-get >/dev/null; then step "alert rules" tests/alerts/run.sh # one of the two is enough
+        if command -v promtool apt-get >/dev/null; then step "alert rules" tests/alerts/run.sh # either promtool or apt-get is enough
         else skip "alert rules" "no promtool on this machine"; fi
         step "chart, scripts, workflows, book, licences" tests/lint.sh
         if [ ${#failed[@]} -gt "$failed_before" ]; then echo "a lint failed: later stages are not run"; break; fi ;;
@@ -220,13 +222,13 @@ run_stages() {
       disk)
         if mount_alone=$(may_mount); then step "a disk that fills up" $mount_alone cargo test --workspace --locked --test small_disk -- --ignored
         else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;
-      clients) # built before with_programs starts the simulations, which take the same lock of cargo
+      clients) # built before with_programs starts the simulations, which hold the same cargo lock
         step "build of the clients' tests" suites clients upstream containers health && with_programs && step "unmodified clients" clients ;;
       containers) step "build of the containers' tests" suites containers && with_programs && step "images in Docker" containers ;;
       health) step "build of the health tests" suites health && with_programs && step "failures and their signals" health ;;
       e2e)
         with_programs || continue
-        if runs cost; then begin cost 0; fi # while Kubernetes starts
+        if runs cost; then begin cost 0; fi # count instructions while Kubernetes starts
         step "end to end on Kubernetes" tests/e2e/run.sh ;;
       cost) with_programs && begin cost 0 && step "instructions and system calls of a send" result cost ;;
     esac

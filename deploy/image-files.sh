@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# deploy/image-files.sh BIN OUT [IMAGE...]: writes the files that the final stages of the Dockerfile
-# copy into OUT. BIN has static builds of the programs.
+# deploy/image-files.sh BIN OUT [IMAGE...]: writes into OUT the files that the final stages of the
+# Dockerfile copy. BIN contains static builds of the programs.
 set -euo pipefail
 bin=$1 out=$2; shift 2
 [ $# -gt 0 ] || set -- operator mqnamesrv mqbroker rocketctl
@@ -20,7 +20,8 @@ for image; do
   mkdir -p "$out/$image"/{bin,usr/local/bin}
   strip -o "$out/$image/usr/local/bin/$image" "$bin/$image"
   chmod 755 "$out/$image/usr/local/bin/$image"
-  # Under these names a program starts `sh mqbroker …`, and says what to change in other commands.
+  # Invoked as sh or bash, the program runs commands such as `sh mqbroker …`. For any other command, it
+  # explains what to change.
   if [ "$image" != operator ]; then
     for shell in sh bash; do ln -sf "../usr/local/bin/$image" "$out/$image/bin/$shell"; done
   fi

@@ -4,7 +4,7 @@
 #
 # ROCKETCLUSTER_BIN  directory with static builds of the programs (default: they are built)
 # REPOSITORY, TAG    the images are named $REPOSITORY/IMAGE:$TAG
-# MAX_MIB            fail if an image is larger; rocketctl, with the console, may have twice as much
+# MAX_MIB            fail if an image is larger; rocketctl, which includes the console, may be twice as large
 set -euo pipefail
 cd "$(dirname "$0")/.."
 out=$(mkdir -p "$1" && cd "$1" && pwd); shift
@@ -20,7 +20,7 @@ fi
 
 T=$(mktemp -d)
 buildah=(buildah --storage-driver vfs --root "$T/storage" --runroot "$T/run")
-# Without root, only buildah can delete the files of the images' user.
+# Without root, only buildah can delete the files that belong to the images' user.
 trap '"${buildah[@]}" rmi --all --force >/dev/null; rm -rf "$T"' EXIT
 for image in "$@"; do
   context=$T/$image
@@ -29,7 +29,7 @@ for image in "$@"; do
   [ "$image" != rocketctl ] || limit=$((limit * 2))
   [ "$limit" = 0 ] || [ "$size" -le "$limit" ] ||
     { echo "$image has $size bytes, more than $limit" >&2; exit 1; }
-  # The OCI format has no health check.
+  # Use Docker's format, because the OCI format does not support health checks.
   "${buildah[@]}" bud -q --format docker --isolation chroot --target "$image" -t "$repository/$image:$tag" "$context" >/dev/null
   rm -f "$out/$image.tar"
   "${buildah[@]}" push -q "$repository/$image:$tag" "docker-archive:$out/$image.tar:$repository/$image:$tag"

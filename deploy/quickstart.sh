@@ -27,7 +27,7 @@ images=(operator mqnamesrv mqbroker rocketctl)
 delivery='' destination='' values='' timeout=300 current_step=''
 file=$root/examples/single-master.yaml namespace=rocketcluster-demo
 export REPOSITORY=${REPOSITORY:-localhost/rocketcluster} TAG=''
-export DOCKER_BUILDKIT=1 # Docker before 23, or without buildx, would take its legacy builder
+export DOCKER_BUILDKIT=1 # Docker before 23, or without buildx, would otherwise use its legacy builder
 
 fail() { echo "error: $*" >&2; exit 1; }
 step() { current_step=$1; echo "==> $1"; }
@@ -59,7 +59,7 @@ parse_arguments() {
   [ -f "$file" ] || fail "$file does not exist"
   [ "$(grep -cE '^kind: *"?RocketCluster' "$file")" = 1 ] ||
     fail "$file must contain exactly one RocketCluster"
-  # Nodes do not pull a tag twice, so other sources need another tag.
+  # Nodes do not pull a tag twice, so changed sources need a new tag.
   if [ -z "$TAG" ]; then
     TAG=dev-$(git -C "$root" describe --always --dirty 2>/dev/null || echo dirty)
     TAG=${TAG/dirty/$(date +%s)}
@@ -82,7 +82,7 @@ check_tools() {
   fi
 }
 
-# Runs before the build, which takes minutes.
+# Checks Kubernetes before the build, so that a problem shows at once and not after minutes.
 check_kubernetes() {
   if [ "$delivery" = kind ]; then
     need kind
@@ -215,7 +215,7 @@ send_and_consume() {
 
 first_message() {
   step "sending and reading a first message"
-  # Services and DNS follow a Ready cluster after a moment, and an upgrade restarts its pods.
+  # Retry, because Services and DNS lag a moment behind a Ready cluster, and an upgrade restarts its pods.
   local deadline=$((SECONDS + timeout))
   until send_and_consume "first message at $(date +%T)"; do
     [ $SECONDS -lt $deadline ] || diagnose "$namespace" "no message came back in $timeout s"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Writes deploy/operator.yaml, the chart with its defaults and without the CRDs. Needs helm.
-#   --check            only compares it
-#   --repository NAME  prints it instead, with the images of this repository
+#   --check            only checks that the file is up to date
+#   --repository NAME  prints the manifest instead, with the images of this repository
 set -euo pipefail
 cd "$(dirname "$0")/.."
 render() {

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # tests/archive.sh ARCHIVE: runs the commands of the README's section "On this computer" with the
-# programs of a release. Their root directory has nothing else: no Rust, no libc, no shell.
+# programs of a release. They run in a root directory that has nothing else: no Rust, no libc, no shell.
 # Needs Linux, `ip`, and root or user namespaces.
 set -euo pipefail
 self=$(readlink -f "$0") archive=$(readlink -f "$1")
 cd "${self%/*}/.."
 
-# In namespaces of their own, the servers find their ports free and end with this script.
+# Use separate Linux namespaces, so that the servers find their ports free and exit with this script.
 if [ $$ != 1 ]; then
   root=$(mktemp -d)
   trap 'rm -rf "$root"' EXIT

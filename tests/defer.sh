@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# tests/defer.sh DIRECTORY PROGRAM: a runner for `cargo test`, which would run one program after the
-# other. It writes a script that runs PROGRAM later, with cargo's working directory and environment.
+# tests/defer.sh DIRECTORY PROGRAM: a runner for `cargo test` that lets test programs run in parallel.
+# Cargo would run them one after the other. Instead of running PROGRAM, this writes a script that runs
+# it later, with cargo's working directory and environment.
 set -euo pipefail
 program=${2##*/}
 {

@@ -1,5 +1,6 @@
-//! Ordinary failures against their signals: the sentence on the console's first page, the exit code
-//! of `rocketctl health`, and the expression of the alert on the scraped metrics.
+//! Checks that ordinary failures raise all three signals: the sentence on the console's first page,
+//! the exit code of `rocketctl health`, and the alert whose expression is evaluated on the scraped
+//! metrics.
 //!
 //! The servers are real processes. `./test.sh health` runs this with `promtool` and private mounts.
 
@@ -25,7 +26,7 @@ const ALERTS: &str = "../charts/rocketcluster-operator/files/monitoring/alerts.y
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two sends of the load.
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
-/// The least lag for `RocketMQBacklogGrows`, and some more.
+/// A backlog slightly above the minimum lag for the alert `RocketMQBacklogGrows`.
 const LARGE_BACKLOG: i64 = 10_100;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -84,7 +85,7 @@ async fn get(address: &str, path: &str) -> Option<String> {
 }
 
 impl Cluster {
-    /// Returns when it is healthy. Its files are on a small disk of their own.
+    /// Starts a cluster and waits until it is healthy. Its files are on a small disk of their own.
     async fn start(mode: Mode, has_backups: bool) -> Self {
         let directory = tempfile::tempdir().unwrap().keep();
         let mount = ["-t", "tmpfs", "-o", "size=256m", "disk"];
@@ -263,7 +264,7 @@ impl Cluster {
             .unwrap();
     }
 
-    /// Sends until it is dropped. [`GROUP`] consumes this percentage of the messages.
+    /// Sends messages until the future is dropped. [`GROUP`] consumes the given percentage of them.
     async fn load(&self, master: &str, consumed_percent: Option<i64>) -> ! {
         let mut sent = 0;
         loop {
@@ -426,12 +427,12 @@ impl Drop for Cluster {
 
 #[derive(Clone, Copy)]
 struct Signals<'a> {
-    /// It names the alert.
+    /// The reason of the finding, which also determines the name of the alert.
     reason: Reason,
     /// A part of the finding's message.
     sentence: &'a str,
     exit_code: i32,
-    /// See [`Cluster::load`].
+    /// The percentage of the messages that is consumed; see [`Cluster::load`].
     consumed_percent: Option<i64>,
 }
 
@@ -593,7 +594,7 @@ async fn a_failing_backup() {
     let cluster = Cluster::start(Mode::Single, true).await;
     let replace_bucket = async || {
         let bucket = cluster.directory.join("bucket");
-        // The sidecar may create the directory again in between.
+        // Retry, because the sidecar may recreate the directory in between.
         eventually("a file instead of the bucket", async || {
             let _ = fs::remove_dir_all(&bucket);
             fs::write(&bucket, "")
@@ -612,7 +613,7 @@ async fn raises_nothing_under_load(mode: Mode) {
     let began = Instant::now();
     let quiet = eventually("a verdict of the console", async || {
         loop {
-            // The console needs this time to judge the consumer.
+            // The console needs this much time to assess the consumer's pace.
             let is_judged = began.elapsed() > 2 * admin::MIN_PACE_WINDOW;
             let (_, health) = cluster.health("1s").await;
             assert_eq!(health["findings"], json!([]));

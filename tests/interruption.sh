@@ -42,7 +42,8 @@ create_checkout() {
   stand_in tests/suite.sh 'command -v suite'
   stand_in bin/suite 'phase suite; exit "${SUITE_STATUS:-0}"'
 
-  # In the phase to interrupt, it never ends by itself. It has a child, and survives a closed pipe.
+  # In the phase that is to be interrupted, this stand-in never exits by itself. It has a child process,
+  # and survives a closed pipe.
   stand_in bin/phase <<'SCRIPT'
 [ "$1" = "$PHASE" ] || exit 0
 trap '' PIPE ${IGNORED_SIGNAL:-}
@@ -76,7 +77,7 @@ case $1 in
   rm) echo "removing" >&2 && rm -f "$RUN_DIRECTORY/resources/container" ;;
 esac
 SCRIPT
-  # Stands for the private Docker engine, which needs its directory until it has stopped.
+  # A stand-in for the private Docker engine, which needs its directory until it has stopped.
   stand_in bin/unshare <<'SCRIPT'
 [ "${*: -1}" != true ] || exit 0
 until [ "$1" = inside ]; do shift; done
@@ -134,7 +135,7 @@ check_run() {
   wait_until "it has not ended" has_ended $script
   wait $script || status=$?
 
-  # A killed script cannot wait for its cleanup. In all other cases, it must.
+  # A killed script cannot wait for its cleanup. In all other cases, it must have cleaned up before it exits.
   [[ $ending != *KILL ]] || wait_until "it was not cleaned up" is_clean
   is_clean || fail "it has left behind:"$'\n'"$(leftovers)"
   case $ending in

@@ -24,7 +24,7 @@ site=$(mktemp -d)
 trap 'rm -rf "$site"' EXIT
 builds_without_warnings() { { mdbook build docs --dest-dir "$site" 2>&1 || echo ERROR; } | { ! grep -E 'WARN|ERROR'; }; }
 check book builds_without_warnings
-# Advisories need the network and change without a commit: .github/workflows/advisories.yml.
+# Advisories need the network and change without a commit, so .github/workflows/advisories.yml checks them instead.
 check 'cargo deny' cargo deny --locked check --allow duplicate --allow license-not-encountered \
   bans licenses sources
 exit $status

@@ -54,12 +54,12 @@ run_supervisor() { # CLEANUP COMMAND...
   wait "$group" 2>/dev/null
   status=$?
 
-  # The second cat keeps the cleanup's output open if ours is closed.
+  # If our standard output is closed, the second cat keeps reading, so that the cleanup does not hit a closed pipe.
   "$cleanup" 2>&1 | { cat 2>/dev/null || cat >/dev/null; }
   exit "$status"
 }
 
-is_alive() { # PID: false also for a zombie, where /proc tells
+is_alive() { # PID: a zombie counts as dead, if /proc is available to detect it
   local stat=''
   read -r stat <"/proc/$1/stat"
   kill -0 "$1" && [[ $stat != *") Z "* ]]

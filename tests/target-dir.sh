@@ -8,7 +8,7 @@ unset CARGO_TARGET_DIR
 ROCKETCLUSTER_CACHE=$work/cache
 . "$root/tests/tools.sh"
 
-create() { # create CHECKOUT EXPRESSION: a package that prints this
+create() { # create CHECKOUT EXPRESSION: creates a package that prints the expression
   mkdir -p "$work/$1/src"
   cp "$root/rust-toolchain.toml" "$work/$1"
   printf '[package]\nname = "probe"\nedition = "2024"\n[profile.system]\ninherits = "release"\n[profile.test]\nopt-level = 1\n' >"$work/$1/Cargo.toml"
@@ -38,7 +38,7 @@ done
 
 create clone '"second"'
 expect clone second reused
-# A change that was never built does not count as built in a copy.
+# A copy of a checkout must build a change that the original has never built.
 create clone '"third"'
 create third '"third"'
 expect third third built
@@ -56,7 +56,7 @@ save first
 rm -r "$work/first"
 create clone '"first"'
 expect clone first reused
-# It is outdated after a run that has built other sources and was interrupted.
+# The snapshot is stale after a run that has built other sources and was interrupted.
 save clone
 expect second second built
 rm -r "$work/second"

@@ -25,14 +25,15 @@ tool_package() {
   esac
 }
 
-# go_static build|install ARGUMENTS...: a static Go program. The tests' programs are idle most of the
-# time, so the flags only shorten the compilation; with equal flags they share compiled packages.
+# go_static build|install ARGUMENTS...: builds a static Go program. The test programs are mostly idle,
+# so the flags favour compile time over speed. Using the same flags lets them share compiled packages.
 go_static() {
   CGO_ENABLED=0 GOGC=400 go "$1" -trimpath -buildvcs=false -gcflags='all=-l -dwarf=false' -ldflags '-s -w' "${@:2}"
 }
 
 # copy_mtimes_from CHECKOUT: makes cargo rebuild exactly those crates whose sources differ from CHECKOUT's.
-# Equal files get its modification times. The others are touched, as are those that compile in their path.
+# Identical files get CHECKOUT's modification times. The others are touched, and so are files that embed
+# their own path at compile time.
 copy_mtimes_from() {
   local file
   git ls-files -z --cached --others --exclude-standard | while IFS= read -rd '' file; do
@@ -59,7 +60,7 @@ save_snapshot() (
     mv "$snapshot/timestamp.tmp" "$snapshot/timestamp"
 )
 
-# Whether the snapshot is complete, and nothing has been built since, perhaps from other sources.
+# Succeeds if the snapshot is complete and nothing has been built since. A later build may have used other sources.
 snapshot_is_current() {
   local newer
   newer=$(find "$CARGO_TARGET_DIR/" -type f -newer "$ROCKETCLUSTER_CACHE/snapshot/timestamp" -print -quit 2>/dev/null) && [ -z "$newer" ]
@@ -67,7 +68,8 @@ snapshot_is_current() {
 
 # use_target_dir CHECKOUT: unless CARGO_TARGET_DIR is set, selects the one in the cache, where checkouts
 # share compiled dependencies. Cargo compares only relative paths and modification times, so it would
-# reuse the workspace's own crates from another checkout, too. These are removed, except in CI.
+# reuse the workspace's own crates from another checkout, too. Their builds are therefore removed,
+# except in CI.
 use_target_dir() {
   [ -z "${CARGO_TARGET_DIR:-}" ] || return 0
   export CARGO_TARGET_DIR=$ROCKETCLUSTER_CACHE/target
@@ -77,7 +79,8 @@ use_target_dir() {
     previous=$(cat "$last_checkout" 2>/dev/null) || true
     if [ "${CI:-}" = true ] && [ -e .git ] && snapshot_is_current; then previous=$ROCKETCLUSTER_CACHE/snapshot/sources; fi
     [ "$previous" != "$(pwd -P)" ] || exit 0
-    # Older modification times would mislead a second target directory, which a clone in CI does not have.
+    # Backdate files only in CI: older modification times would mislead builds in a second target
+    # directory, and a clone in CI has none.
     if [ "${CI:-}" = true ] && [ -d "$previous" ] && [ -e .git ]; then
       copy_mtimes_from "$previous" || exit
     else
@@ -100,7 +103,7 @@ use_tools() {
       :
     elif command -v micromamba >/dev/null; then
       (
-        # Two test stages may ask at the same time. macOS has no flock, and runs only one of them.
+        # Two test stages may install the same tool concurrently. macOS has no flock, but runs only one such stage.
         if command -v flock >/dev/null; then flock 9; fi
         [ ! -e "$prefix/.complete" ] || exit 0
         echo "installing $package"

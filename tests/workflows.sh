@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the rules of the release that general linters of workflows do not know: only what the jobs
+# Checks the release rules that general workflow linters do not know: only what the jobs
 # `build` and `package` have made is tested, signed and deployed.
 #
 # Every job of a run can upload an artifact with any name, or fill a cache. Only the outputs of a job
@@ -15,7 +15,7 @@ fail() { echo "error: $*" >&2; status=1; }
 query() { yq "$1" .github/workflows/release.yml; }
 steps_using() { echo ".jobs.$1.steps[] | select(.uses // \"\" | test(\"^actions/$2@\"))"; } # JOB ACTION
 
-# Prints the inputs of each download of a job on one line, without those that only say where it goes.
+# Prints the inputs of each download of a job on one line, except those that only set its destination.
 downloads_of() {
   query "$(steps_using "$1" download-artifact) | .with // {} | del(.path) | sort_keys(.) | to_json(0)"
 }
@@ -81,7 +81,8 @@ check_permissions() {
   [ "$writers" = "publish site" ] || fail "only publish and site may have more than contents: read, not: $writers"
 }
 
-# zizmor checks that they are pinned. The comment tells readers and Dependabot the version.
+# Checks that each action has a comment with its version, for readers and Dependabot. zizmor checks
+# that the actions are pinned.
 check_version_comments() {
   ! grep -rnE '^[ -]*uses:' .github | grep -vE 'uses: (\./|[^ ]+@[0-9a-f]{40} # v[0-9]+\.[0-9]+\.[0-9]+$)' >&2 ||
     fail "the actions above need a commit and its version: OWNER/NAME@SHA # vX.Y.Z"

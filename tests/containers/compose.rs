@@ -1,4 +1,4 @@
-//! The compose example, and a file for Apache's image.
+//! Tests of the Compose example, and of a Compose file that was written for Apache's image.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use crate::docker::{
     assert_contains, attempt, docker, image, own_layer, repository, rocketctl, run, unique_name,
 };
 
-/// Removed with its volumes when it is dropped.
+/// A Compose project, which is removed with its volumes when it is dropped.
 struct Project {
     name: String,
     file: PathBuf,
-    /// Where the file's relative paths begin.
+    /// The base directory of the relative paths in the Compose file.
     directory: &'static Path,
     advertised_ip: &'static str,
 }
@@ -36,7 +36,7 @@ impl Project {
         ids.lines().map(str::to_owned).collect()
     }
 
-    /// Stops all services, which must end in order, and removes their containers.
+    /// Stops all services, which must shut down cleanly, and removes their containers.
     fn down(&self) {
         run(&mut self.compose("stop --timeout 120"));
         for container in self.containers() {
@@ -57,7 +57,7 @@ impl Drop for Project {
     }
 }
 
-/// `rocketctl` in a new container of this network.
+/// Returns the command that runs `rocketctl` in a new container on this network.
 fn client(network: &str, name_servers: &str, line: &str) -> Command {
     let name = unique_name();
     let image = image("rocketctl");
@@ -119,7 +119,8 @@ fn the_example_runs_as_its_comment_says() {
     project.down();
 }
 
-/// Replaces each `image:` by the image for the start script that follows it.
+/// Replaces each `image:` in a Compose file with our image for the start script that the service
+/// runs.
 fn with_our_images(file: &str) -> String {
     let mut parts = file.split("apache/rocketmq:5.3.1");
     let head = parts.next().unwrap().to_owned();
@@ -146,7 +147,8 @@ fn a_file_for_apaches_image_keeps_its_messages_with_only_the_images_changed() {
     let rocketctl = |line: &str| client(&network, "namesrv1:9876", line);
     let up = || {
         run(&mut project.compose("up --detach --wait"));
-        // A broker is healthy with one name server, and these did not wait for both.
+        // A broker is healthy once it has registered with one name server, so wait until both list
+        // all brokers.
         eventually_blocking("two masters and two slaves", || {
             let brokers = attempt(&mut rocketctl("cluster list"))?;
             let is_complete = brokers.matches(":10911").count() == 4;
@@ -161,7 +163,8 @@ fn a_file_for_apaches_image_keeps_its_messages_with_only_the_images_changed() {
     )));
     assert_contains(&sent, "broker-a");
     assert_contains(&sent, "broker-b");
-    // A broker that has lost its store would get the messages back from the other one of its group.
+    // Check that no store is in a container's own layer. The messages alone would not show this,
+    // because a broker that has lost its store gets them back from its peer.
     for container in project.containers() {
         let changes = own_layer(&container);
         assert!(!changes.contains("commitlog"), "{changes}");

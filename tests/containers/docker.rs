@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use harness::eventually_blocking;
 
-/// A variable that `run.sh` sets.
+/// Returns the value of an environment variable that `run.sh` sets.
 pub(crate) fn setting(name: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set: use tests/containers/run.sh"))
 }
@@ -27,7 +27,8 @@ pub(crate) fn unique_name() -> String {
     format!("{}-{number}", setting("TEST_PREFIX"))
 }
 
-/// The standard output of a command that succeeds, or else all output.
+/// Runs a command. Returns its standard output if it succeeds, and all its output as the error if
+/// it fails.
 pub(crate) fn attempt(command: &mut Command) -> Result<String, String> {
     let output = command.output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
@@ -52,7 +53,7 @@ pub(crate) fn docker(line: &str) -> Command {
     command
 }
 
-/// `rocketctl` on the host.
+/// Returns the command that runs `rocketctl` on the host.
 pub(crate) fn rocketctl(line: &str) -> Command {
     let mut command = Command::new(PathBuf::from(setting("ROCKETCLUSTER_BIN")).join("rocketctl"));
     command.args(line.split_whitespace());
@@ -64,7 +65,7 @@ pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no {part:?} in:\n{text}");
 }
 
-/// Removed when it is dropped, with its log printed if the test has failed.
+/// A container that is removed when it is dropped. Its log is printed if the test has failed.
 pub(crate) struct Container {
     pub(crate) name: String,
 }
@@ -93,7 +94,7 @@ impl Container {
         String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned()
     }
 
-    /// Waits for a part of the log, and returns all of it.
+    /// Waits until the log contains `part`, and returns the whole log.
     pub(crate) fn await_log(&self, part: &str) -> String {
         eventually_blocking(part, || {
             let is_running = self.is_running();
@@ -107,7 +108,7 @@ impl Container {
         self.inspect(".State.Running") == "true"
     }
 
-    /// Waits until the engine's own check has succeeded.
+    /// Waits until the engine's health check has succeeded.
     pub(crate) fn await_healthy(&self) {
         eventually_blocking("a healthy container", || {
             assert!(self.is_running(), "it has ended");
@@ -117,13 +118,14 @@ impl Container {
         });
     }
 
-    /// Waits for the end, and returns the exit code.
+    /// Waits for the container to exit, and returns the exit code.
     pub(crate) fn await_exit(&self) -> i32 {
         eventually_blocking("the container's end", || !self.is_running());
         self.inspect(".State.ExitCode").parse().unwrap()
     }
 
-    /// Sends what `docker stop` sends, without its time limit, and returns the exit code.
+    /// Sends the stop signal as `docker stop` does, but without its time limit, and returns the
+    /// exit code.
     pub(crate) fn stop(&self) -> i32 {
         self.signal("TERM");
         self.await_exit()

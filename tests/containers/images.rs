@@ -1,4 +1,5 @@
-//! What the images declare, from Docker's builder and in the archives of `deploy/images.sh`.
+//! Tests of what the images declare, both when Docker builds them and in the archives of
+//! `deploy/images.sh`.
 
 use std::process::Command;
 

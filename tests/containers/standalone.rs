@@ -10,7 +10,7 @@ use crate::docker::{Container, assert_contains, own_layer, rocketctl, run, uniqu
 
 const READY: &str = "RocketCluster is ready";
 
-/// The response to an HTTP request, with its head.
+/// Sends an HTTP GET request, and returns the response with its headers.
 pub(crate) fn get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -107,7 +107,7 @@ async fn it_stores_three_times_its_memory_limit() {
     let client = RecordingClient::new(container.published(10911).parse().unwrap());
     let body = vec![b'x'; 1_000_000];
     for _ in 0..400 {
-        // Flow control refuses sends while the disk is behind.
+        // Flow control rejects sends while flushing lags, so retry.
         let response = eventually("room for a message", async || {
             let response = client.send(send_request("orders", 0, 1, "", &body)).await;
             Some(response).filter(|response| response.code != response_code::SYSTEM_BUSY)

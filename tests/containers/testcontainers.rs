@@ -12,16 +12,17 @@ fn installed(language: &str) -> PathBuf {
 }
 
 fn assert_sends(command: &mut Command) {
-    // Clients write their logs there.
+    // Give the clients a temporary home directory, because they write their logs there.
     let home = tempfile::tempdir().unwrap();
     let prefix = format!("{}/", setting("TEST_PREFIX"));
     command.current_dir(&home).env("HOME", home.path());
     command.env("JDK_JAVA_OPTIONS", "-Duser.home=.");
     command.env("TESTCONTAINERS_HUB_IMAGE_NAME_PREFIX", prefix);
-    // These two would pull images.
+    // Disable Ryuk and the startup checks, because both would pull images.
     command.env("TESTCONTAINERS_RYUK_DISABLED", "true");
     command.env("TESTCONTAINERS_CHECKS_DISABLE", "true");
-    // If this program runs in a container, the libraries would take the engine for that of its host.
+    // If this program runs in a container, the libraries would otherwise assume that the engine
+    // runs on that container's host.
     command.env("TESTCONTAINERS_HOST_OVERRIDE", "localhost");
     assert_contains(&run(command), "SEND_OK");
 }

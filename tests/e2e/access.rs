@@ -1,4 +1,4 @@
-//! Scenarios of addresses and volumes.
+//! Scenarios for listeners and volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,11 +18,12 @@ use crate::kubernetes::{
 };
 use crate::scenarios::{NAMESRV, RATE, cluster};
 
-/// Messages of each client that speaks gRPC.
+/// The number of messages that each gRPC client sends.
 const MESSAGES: u32 = 200;
 
-/// One listener is on the nodes and wants TLS. Another one is inside, and serves plain clients, as
-/// the cluster's own Services do. Each gives routes with its own addresses, over both protocols.
+/// One listener is exposed on the nodes and requires TLS. Another is internal and serves plaintext
+/// clients, as the cluster's own Services do. Each listener returns routes with its own addresses,
+/// over both protocols.
 pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "multi-master", json!({}));
     demo["spec"]["security"] = json!({"tls": {"mode": "Permissive"}});
@@ -50,7 +51,7 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
             .iter()
             .find(|own| own.name == name)?
             .clone();
-        // The client for Go takes one address.
+        // The Go client accepts only one address.
         let grpc = listener.grpc?.split(';').next()?.to_owned();
         Some((listener.name_servers?, grpc))
     };
@@ -122,7 +123,7 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
         check_routes(&status.brokers, listener, &flow.end().await?, |port| port)?;
     }
 
-    // The same with gRPC, whose clients connect to the addresses that a broker tells them.
+    // Repeat the check with gRPC, whose clients connect to the addresses that a broker returns.
     let (from_outside, from_inside, refused) = tokio::join!(
         clients.exchange_grpc_outside(&outside.1, "grpc-outside", MESSAGES),
         clients.exchange_plain_grpc(&inside.1, "grpc-inside", MESSAGES),
@@ -141,8 +142,8 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
         .map(drop)
 }
 
-/// A client has sent only to the addresses of its listener. `port_of` gives the port of its protocol
-/// for the main port of a broker.
+/// Checks that a client has sent only to the addresses of its listener. `port_of` maps the main
+/// port of a broker to the port of the client's protocol.
 fn check_routes(
     brokers: &[BrokerStatus],
     listener: &str,

@@ -1,4 +1,5 @@
-//! Scenario of backups to an S3 server in the cluster, and of clusters that begin with them.
+//! Scenarios that back up to an S3 server in the Kubernetes cluster, and restore new clusters from
+//! the backups.
 
 use std::time::Duration;
 
@@ -15,10 +16,12 @@ use crate::topics::{admin, list, object};
 
 const TOPIC: &str = "Orders";
 const GROUP: &str = "billing";
-/// A pod without a last backup would use its grace period of more than a minute.
+/// The longest time that a broker pod may take to stop. A pod that fails to make its final backup
+/// would use its whole grace period of more than a minute.
 const MAX_STOP: Duration = Duration::from_secs(50);
 
-/// A server for S3 with the bucket `backups`, and a Secret that leads to it.
+/// Returns the manifest of an S3 server with the bucket `backups`, and of a Secret with its address
+/// and credentials.
 pub(crate) fn s3(space: &TestNamespace) -> Value {
     let image = format!("{}/clients:dev", space.world.repository);
     let key = "AKIAIOSFODNN7EXAMPLE";
@@ -92,7 +95,7 @@ async fn send(broker: &str, bodies: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// What the consumers of a restored cluster get next.
+/// Returns the bodies of the messages that the consumers of a restored cluster would receive next.
 async fn unread(space: &TestNamespace, cluster: &str) -> Result<String> {
     let admin = admin();
     let broker = master(space, cluster).await?;
@@ -104,9 +107,10 @@ async fn unread(space: &TestNamespace, cluster: &str) -> Result<String> {
     Ok(bodies.collect::<Vec<_>>().join(" "))
 }
 
-/// Messages are partly consumed, a backup is requested, and the cluster goes on. Then it is
-/// deleted. A new cluster with another name has everything up to the last message, another one the
-/// state of the requested backup, and consumers continue where they were.
+/// Some messages are consumed, a backup is requested, and the cluster keeps working until it is
+/// deleted. Two new clusters with other names are then restored: one has everything up to the last
+/// message, and the other has the state of the requested backup. In both, consumers continue at
+/// their offsets.
 async fn begin_with_backups(
     space: TestNamespace,
     old: &str,
@@ -181,7 +185,7 @@ async fn begin_with_backups(
     for (name, expected) in [("new", "c d e"), ("earlier", "b c")] {
         space.wait_ready(name).await?;
         let messages = unread(&space, name).await?;
-        // The offsets of the requested backup may be some seconds older than it.
+        // The consumer offsets in the requested backup may be a few seconds older than the backup.
         ensure!(messages.ends_with(expected), "{name}: {messages}");
         println!("    consumers of {name} continue with {messages}");
     }

@@ -17,14 +17,14 @@ use crate::kubernetes::{TestNamespace, is_ready, run, wait_until};
 
 /// Versions of the Apache Java clients in the image.
 pub(crate) const JAVA: [&str; 2] = ["4.9.8", "5.3.3"];
-/// Limit of the wait for a client's next line, in case the client hangs. Otherwise it stops by
-/// itself when no message arrives for five minutes.
+/// The timeout for a client's next line of output, in case the client hangs. A client that does not
+/// hang stops by itself when no message arrives for five minutes.
 const LINE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Lines about a phase begin with this text.
 const PHASE: &str = "phase ";
 
-/// The last lines of a client's errors that are kept.
+/// The number of lines that are kept from the end of a client's error output.
 const LAST_ERRORS: usize = 60;
 
 /// Counts failed sends by their reason. Ids and times are cut off, so that equal reasons are
@@ -52,23 +52,23 @@ pub(crate) struct ClientPod {
 pub(crate) struct TrafficReport {
     pub(crate) acked: u64,
     pub(crate) missing: u64,
-    /// Sends that failed although the client had retried by itself; each was repeated until it was
-    /// acknowledged.
+    /// The number of sends that failed despite the client's own retries. Each was repeated until it
+    /// was acknowledged.
     #[serde(default)]
     pub(crate) refused: u64,
     /// Messages received more than once.
     #[serde(default)]
     pub(crate) duplicates: u64,
-    /// Messages that are in their queue before a message that was sent earlier.
+    /// The number of messages that precede, in their queue, a message that was sent earlier.
     #[serde(default)]
     pub(crate) disordered: u64,
-    /// Queue offsets that showed two different messages, one after the other.
+    /// The number of queue offsets that first held one message and later a different one.
     #[serde(default)]
     pub(crate) rewritten: u64,
     /// The longest time between two acknowledgements.
     #[serde(default)]
     pub(crate) longest_gap_ms: u64,
-    /// Where the producer's routes have led its sends since its start.
+    /// The broker addresses to which the producer has sent since it started.
     #[serde(default)]
     pub(crate) broker_addresses: BTreeSet<String>,
     /// Time from the client's start to its first message.
@@ -77,7 +77,7 @@ pub(crate) struct TrafficReport {
 }
 
 impl TrafficReport {
-    /// The sum of two consecutive phases.
+    /// Combines this report with that of the next phase.
     pub(crate) fn and(self, next: Self) -> Self {
         Self {
             acked: self.acked + next.acked,
@@ -107,8 +107,8 @@ impl TestNamespace {
                 "terminationGracePeriodSeconds": 0,
                 "containers": [{
                     "name": "clients", "image": image, "imagePullPolicy": "IfNotPresent",
-                    // A pod without a request gets almost no CPU on a busy node, and its sends time
-                    // out.
+                    // A pod without a CPU request gets almost no CPU on a busy node, and its sends
+                    // time out.
                     "resources": {"requests": {"cpu": "100m"}},
                     "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}, "readOnlyRootFilesystem": true},
                     "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}],
@@ -132,7 +132,7 @@ impl TestNamespace {
 }
 
 impl ClientPod {
-    /// The same clients with these options of the JVM.
+    /// Returns a copy that starts the Java clients with these JVM options.
     pub(crate) fn with(&self, options: &[String]) -> Self {
         Self {
             options: options.to_vec(),
@@ -225,7 +225,7 @@ impl ClientPod {
         .await
     }
 
-    /// The same as [`Self::exchange_grpc`] without TLS.
+    /// Like [`Self::exchange_grpc`], but without TLS.
     pub(crate) async fn exchange_plain_grpc(
         &self,
         endpoint: &str,
@@ -250,7 +250,8 @@ impl ClientPod {
             .await
     }
 
-    /// The same client as a process of this machine, outside of the Kubernetes cluster.
+    /// Sends and receives messages with the gRPC client for Go, run on this machine outside of the
+    /// Kubernetes cluster.
     pub(crate) async fn exchange_grpc_outside(
         &self,
         endpoint: &str,
@@ -312,12 +313,12 @@ impl ClientPod {
     }
 }
 
-/// Reads a client's errors while it runs. Otherwise a full pipe would stop it.
+/// Drains a client's standard error while it runs, because a full pipe would block it.
 fn collect_errors(child: &mut Child) -> Option<JoinHandle<Vec<u8>>> {
     let mut stderr = child.stderr.take()?;
     Some(tokio::spawn(async move {
         let mut text = Vec::new();
-        // An error here would hide the more important one.
+        // Ignore a read error, which would hide the client's more important one.
         let _ = stderr.read_to_end(&mut text).await;
         text
     }))
@@ -380,8 +381,8 @@ impl RunningTraffic {
         lines[lines.len().saturating_sub(LAST_ERRORS)..].join("\n")
     }
 
-    /// The numbers since the last phase, or since the first message, up to a send that is
-    /// acknowledged now. The client continues.
+    /// Ends the current phase with the next acknowledged send, and returns the numbers since the
+    /// previous phase or the first message. The client keeps running.
     pub(crate) async fn phase(&mut self) -> Result<TrafficReport> {
         let input = self.child.stdin.as_mut().context("its input")?;
         input.write_all(b"\n").await?;

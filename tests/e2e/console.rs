@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use crate::kubernetes::{TestNamespace, pod_incarnations, wait_until};
 use crate::scenarios::cluster;
 
-/// A console starts in a namespace that is `restricted`, shows the brokers, is put back after
-/// manual changes, and goes with its field. No broker restarts.
+/// A console starts in a `restricted` namespace, shows the brokers, is restored after manual
+/// changes, and is removed when its field is removed from the spec. No broker restarts.
 pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
@@ -73,8 +73,8 @@ pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: TestNamesp
     Ok(())
 }
 
-/// Waits until the status says that the console is ready, and its first page has a response of the
-/// broker.
+/// Waits until the status says that the console is ready, and the console's first page shows data
+/// from the broker.
 async fn wait_for_console(space: &TestNamespace) -> Result<()> {
     wait_until("the console to show the broker", async || {
         let status = space.get::<RocketCluster>("demo").await?.status;

@@ -107,8 +107,8 @@ async fn read(space: &TestNamespace, name: &str) -> Result<SecretData> {
         .collect()
 }
 
-/// Whether the broker accepts the user of one Secret on a new connection with the certificates of
-/// another. An error if there is no connection.
+/// Returns whether the broker accepts the user of one Secret on a new connection with the
+/// certificates of another Secret. Fails if it cannot connect.
 async fn sign_in(space: &TestNamespace, user: &SecretData, tls: &SecretData) -> Result<bool> {
     let pem = ClientTlsPemBundle {
         certificate: tls[CERTIFICATE].clone(),

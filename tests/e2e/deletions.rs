@@ -71,8 +71,8 @@ pub(crate) async fn a_deleted_claim_is_kept_and_saved(space: TestNamespace) -> R
     space.kubectl(&arguments).await.map(drop)
 }
 
-/// A cluster is deleted and applied again while a scale-in waits for unread messages. The scale-in
-/// goes on, and all messages can be read.
+/// A cluster is deleted and applied again while a scale-in waits for unconsumed messages. The
+/// scale-in continues, and all messages can be read.
 pub(crate) async fn a_scale_in_outlives_its_cluster(space: TestNamespace) -> Result<()> {
     const TOPIC: &str = "unread";
     const COUNT: u32 = 100;
@@ -123,8 +123,8 @@ pub(crate) async fn a_scale_in_outlives_its_cluster(space: TestNamespace) -> Res
     clients.consume(NAMESRV, TOPIC, COUNT).await.map(drop)
 }
 
-/// With both policies set to `Delete`, volumes go with their pod and with the cluster, but not with
-/// a StatefulSet that somebody deletes.
+/// With both retention policies set to `Delete`, volumes are deleted on a scale-in and with the
+/// cluster, but not when somebody deletes a StatefulSet.
 pub(crate) async fn a_deleted_stateful_set_keeps_its_volumes(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     let storage = json!({"whenScaled": "Delete", "whenDeleted": "Delete"});
@@ -163,7 +163,7 @@ pub(crate) async fn a_deleted_stateful_set_keeps_its_volumes(space: TestNamespac
 }
 
 /// `kubectl scale` stops a dledger group, and the operator starts it again with its messages. Only
-/// its own scale-in deletes a volume.
+/// a scale-in by the operator deletes a volume.
 pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     const COUNT: u32 = 20;
@@ -175,7 +175,7 @@ pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespa
     space.wait_ready("demo").await?;
     clients.produce(NAMESRV, "kept", COUNT).await?;
 
-    // Otherwise the operator may be faster than Kubernetes.
+    // Pause the operator, because otherwise it may undo the scaling before Kubernetes acts on it.
     let pause = async |paused: bool| {
         let change = json!({"spec": {"paused": paused}});
         space.patch("demo", &change).await
@@ -210,7 +210,8 @@ pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespa
     .await
 }
 
-/// A variable refers to a Secret that comes after the rollback. The same spec is tried again.
+/// An environment variable refers to a Secret that is created only after the rollback. The operator
+/// then retries the same spec.
 pub(crate) async fn a_late_secret_ends_a_rollback(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     space

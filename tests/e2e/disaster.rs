@@ -14,9 +14,9 @@ use crate::scenarios::{NAMESRV, cluster};
 use crate::security::client_options;
 use crate::topics::{admin, check_ready, list, object};
 
-/// The name of the scenario, from which that of its namespace is made.
+/// The name of the scenario, from which the name of its namespace is derived.
 const SCENARIO: &str = "the_same_file_restores_a_lost_namespace";
-/// The object store has a namespace of its own, which survives.
+/// The name for the object store's own namespace, which survives the disaster.
 const OUTSIDE: &str = "outside_of_a_lost_namespace";
 const GROUPS: i32 = 3;
 const MESSAGES: u32 = 60;
@@ -97,7 +97,8 @@ async fn lose_and_restore(space: &TestNamespace, outside: &TestNamespace) -> Res
     .await
 }
 
-/// Applies the file, waits until the brokers have so many messages, and sends more as the user.
+/// Applies the manifest, waits until the brokers have the expected number of messages, and sends
+/// more as the user.
 async fn apply_and_send(
     space: &TestNamespace,
     file: &Value,
@@ -119,7 +120,7 @@ async fn apply_and_send(
     Ok(demo)
 }
 
-/// The messages of all masters, as the user `admin` with its present Secret sees them.
+/// Returns the number of messages on all masters, read as the user `admin` with its current Secret.
 async fn stored(space: &TestNamespace) -> Result<i64> {
     let secret = space.get::<Secret>("demo-rocketmq-admin").await?.data;
     let password = secret.and_then(|mut data| data.remove("password"));

@@ -15,13 +15,14 @@ use crate::replicated::{KEPT, POWER_GAP, check_send_gap};
 use crate::resilience::NodeLossPrediction;
 use crate::scenarios::{NAMESRV, RATE, cluster, node_of, wait_for_node};
 
-/// Clients that keep their first routes. Only forwarding and lent Services bring them to a new
-/// master.
+/// Returns clients that never refresh their routes. They reach a new master only through
+/// forwarding, or through a Service that is redirected to it.
 fn with_first_routes(clients: &ClientPod) -> ClientPod {
     clients.with(&["-Drocketcluster.pollMs=3600000".to_owned()])
 }
 
-/// One group with failover. No two of its brokers or name servers are on one node.
+/// Returns the manifest of a cluster with one failover group. No two of its brokers or name servers
+/// share a node.
 pub(crate) fn spread_cluster(name: &str, mode: &str, replicas: i32) -> Value {
     let apart = json!({"antiAffinity": "Required"});
     let broker = json!({"groups": 1, "replicasPerGroup": replicas, "failover": {}, "pod": apart});
@@ -91,8 +92,9 @@ async fn wait_given_back(space: &TestNamespace, pod: &str) -> Result<()> {
     .await
 }
 
-/// The machine of an asynchronous master and a name server loses its power. Its slave is promoted
-/// and gets the master's Service, so that even clients that never ask for routes go on.
+/// The machine of an asynchronous master and a name server loses power. The slave is promoted and
+/// takes over the master's Service, so that even clients that never refresh their routes keep
+/// working.
 pub(crate) async fn a_slave_takes_over_from_a_lost_machine(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let operators = TestNamespace {
@@ -136,7 +138,8 @@ pub(crate) async fn a_slave_takes_over_from_a_lost_machine(space: TestNamespace)
     let group = settled_group(&space, "demo").await?;
     ensure!(group.in_sync_set.len() == 2, "{group:?}");
     wait_given_back(&space, &master).await?;
-    // The last messages before the cut may be lost in this mode, so the flow is not waited for.
+    // In this mode the last messages before the power cut may be lost, so do not wait for all of
+    // them to be consumed.
     let report = report.and(flow.phase().await?);
     ensure!(
         report.disordered == 0 && report.rewritten == 0,

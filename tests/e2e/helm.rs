@@ -13,7 +13,7 @@ use crate::kubernetes::{
 };
 use crate::scenarios::cluster;
 
-/// The variable with the path of Helm 4.
+/// The environment variable with the path of Helm 4.
 const HELM4: &str = "E2E_HELM4";
 
 pub(crate) fn needs_helm4(_: &TestEnvironment) -> Option<String> {
@@ -22,7 +22,8 @@ pub(crate) fn needs_helm4(_: &TestEnvironment) -> Option<String> {
         .then(|| format!("{HELM4} does not name a Helm 4"))
 }
 
-/// `--wait` ends only when the pods have the change, and fails for one that cannot become ready.
+/// Helm's `--wait` returns only when the pods run with the change, and fails for a change that
+/// cannot become ready.
 pub(crate) async fn helm_waits_for_a_cluster(space: TestNamespace) -> Result<()> {
     let helm = env::var(HELM4)?;
     let chart = tempfile::tempdir()?;

@@ -29,7 +29,7 @@ pub(crate) const OPERATOR_NAMESPACE: &str = "rocketcluster-system";
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A wait fails if nothing that it watches has changed for this long.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Limit of a request to a server that is not repeated. It allows for a busy machine.
+/// The timeout of a request that is not retried. It allows for a busy machine.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lines of each command's output that are kept after a failure.
 const DIAGNOSIS_LINES: usize = 150;
@@ -50,7 +50,7 @@ pub(crate) struct TestEnvironment {
     nodes: usize,
     /// Whether volumes of the default storage class can grow.
     pub(crate) volume_expansion: bool,
-    /// Collected numbers of all scenarios.
+    /// The disruption statistics that all scenarios collect.
     pub(crate) stats: DisruptionStats,
     /// Directory with the scripts of the cluster, if `run.sh` started it. Only then can the tests
     /// cut a node's power.
@@ -99,7 +99,7 @@ impl TestEnvironment {
         self.nodes
     }
 
-    /// A description of the cluster and the machine, for the table of numbers.
+    /// Describes the cluster and the machine, for the table of disruption statistics.
     pub(crate) fn description(&self) -> String {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         format!(
@@ -416,7 +416,7 @@ impl TestNamespace {
             .await?)
     }
 
-    /// Waits until the cluster is as its newest spec says.
+    /// Waits until the cluster is ready and matches its latest spec.
     pub(crate) async fn wait_ready(&self, name: &str) -> Result<RocketCluster> {
         self.wait_condition(name, "Ready").await
     }
@@ -489,7 +489,7 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
 /// A pod that is only not ready for a while does not count, for example a slave without its master.
 #[derive(Default)]
 pub(crate) struct RestartTracker {
-    /// The uid with which each pod was ready last.
+    /// The uid that each pod had when it was last ready.
     ready: BTreeMap<String, Option<String>>,
 }
 
@@ -519,7 +519,8 @@ pub(crate) fn restarts(pod: &Pod) -> i32 {
         .sum()
 }
 
-/// The uid and the number of restarts of every pod. They stay equal if no pod was touched.
+/// Returns the uid and the restart count of every pod. The result stays the same as long as no pod
+/// is replaced or restarted.
 pub(crate) fn pod_incarnations(
     pods: &BTreeMap<String, Pod>,
 ) -> BTreeMap<String, (Option<String>, i32)> {

@@ -39,8 +39,8 @@ use futures::{FutureExt as _, StreamExt as _};
 use kubernetes::TestEnvironment;
 use scenarios::{SCENARIOS, Scenario};
 
-/// Longest time of a scenario. Its waits fail by themselves when nothing changes; this limit is for
-/// endless changes.
+/// The time limit of a scenario. Its waits fail by themselves when nothing changes, so this limit
+/// catches scenarios in which things change endlessly.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// How many scenarios run at the same time, by the number of cores. They spend most of their time

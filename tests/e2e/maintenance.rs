@@ -24,14 +24,14 @@ use crate::kubernetes::{
 };
 use crate::scenarios::{NAMESRV, RATE, cluster, node_of, replace_all};
 
-/// All servers of all clusters in the namespace.
+/// Returns the server pods of all clusters in the namespace.
 async fn pods(space: &TestNamespace) -> Result<BTreeMap<String, Pod>> {
     let servers = "rocketcluster.io/component in (namesrv,broker)";
     let pods = space.list::<Pod>(servers).await?;
     Ok(pods.into_iter().map(|pod| (pod.name_any(), pod)).collect())
 }
 
-/// Pods of the cluster `b` are named `b-…`.
+/// Returns the name of a pod's cluster: the pods of the cluster `b` are named `b-…`.
 fn cluster_of(pod: &str) -> &str {
     pod.split('-').next().unwrap_or(pod)
 }
@@ -149,7 +149,7 @@ async fn wait_replaced_sequentially(
     Ok(order)
 }
 
-/// The brokers that take new messages of a topic, as the name servers tell clients.
+/// Returns the brokers on which a topic is writable, according to its route.
 pub(crate) async fn writable(space: &TestNamespace, topic: &str) -> Result<BTreeSet<String>> {
     let name_servers = space.pods("demo", "namesrv").await?;
     let ips = name_servers.values().filter(|pod| is_ready(pod));
@@ -167,8 +167,9 @@ pub(crate) async fn writable(space: &TestNamespace, topic: &str) -> Result<BTree
     Ok(queues.map(|queue| queue.broker_name).collect())
 }
 
-/// While messages flow, a broker is fenced, restarted and released. Then the whole cluster sleeps
-/// and wakes up with all messages, although its volumes would be deleted by any other scaling.
+/// While messages flow, a broker is fenced, restarted and released. Then the whole cluster
+/// hibernates and resumes with all its messages, although any other scale-in would delete its
+/// volumes.
 pub(crate) async fn a_broker_is_fenced_and_a_cluster_hibernates(
     space: TestNamespace,
 ) -> Result<()> {
@@ -242,8 +243,8 @@ pub(crate) async fn a_broker_is_fenced_and_a_cluster_hibernates(
     clients.consume(NAMESRV, "kept", COUNT).await.map(drop)
 }
 
-/// `kubectl delete --cascade=orphan` and `kubectl apply` again: nothing is restarted, and all
-/// objects have an owner.
+/// After `kubectl delete --cascade=orphan` and another `kubectl apply`, nothing is restarted, and
+/// all objects have an owner again.
 pub(crate) async fn an_orphaned_cluster_is_adopted(space: TestNamespace) -> Result<()> {
     let manifest = cluster("demo", "multi-master", json!({}));
     space.apply(&manifest).await?;
@@ -289,7 +290,8 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
     space.wait_ready("demo").await?;
     let before = space.pods("demo", "broker").await?;
 
-    // The budget lets one broker go at a time, and an evicted one waits for its local volume.
+    // Choose a node with only one broker: the budget allows one eviction at a time, and an evicted
+    // broker stays pending because of its local volume.
     let nodes = Vec::from_iter(before.values().map(node_of));
     let has_one = |node: &&String| nodes.iter().filter(|other| other == node).count() == 1;
     let on_node = nodes
@@ -315,7 +317,8 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
             "--timeout=20m",
         ];
         let drained = run(space.world.command("kubectl").args(arguments), None).await;
-        // The volumes of its brokers are on this node, so they come back with it.
+        // The volumes of the evicted brokers are on this node, so the brokers return when it is
+        // uncordoned.
         run(
             space.world.command("kubectl").args(["uncordon", &on_node]),
             None,
@@ -360,7 +363,7 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
     flow.end().await.map(drop)
 }
 
-/// The process of a pod on this machine.
+/// Returns the id of a pod's process on this machine.
 fn process_of(pod: &Pod, program: &str) -> Result<Pid> {
     let uid = pod.uid().unwrap_or_default();
     let is_its = |directory: &std::path::Path| {
@@ -377,8 +380,8 @@ fn process_of(pod: &Pod, program: &str) -> Result<Pid> {
     found.with_context(|| format!("no process {program} of {}", pod.name_any()))
 }
 
-/// A master hangs when a rolling restart begins. The restart waits for it and then takes its slave
-/// first.
+/// A master hangs when a rolling restart begins. The operator waits for it, and then restarts its
+/// slave first.
 pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     space: TestNamespace,
 ) -> Result<()> {
@@ -422,8 +425,8 @@ pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     flow.end().await.map(drop)
 }
 
-/// The chart's own test passes, an upgrade brings the new definition, a second replica does not
-/// lead, and uninstalling touches no cluster.
+/// The chart's own test passes, an upgrade installs the new CRD, a second operator replica does not
+/// become leader, and uninstalling touches no cluster.
 pub(crate) async fn the_chart_is_upgraded_scaled_and_removed(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let helm = async |arguments: &[&str]| {
@@ -441,7 +444,7 @@ pub(crate) async fn the_chart_is_upgraded_scaled_and_removed(space: TestNamespac
     space.wait_ready("demo").await?;
     helm(&["test", "rocketcluster", "--timeout", "10m"]).await?;
 
-    // As if an older version were installed: its definition lacks a field.
+    // Remove a field from the CRD, as if an older version were installed.
     let definitions = Api::<CustomResourceDefinition>::all(world.client.clone());
     let name = "rocketclusters.rocketcluster.io";
     let has_field = async || -> Result<bool> {

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Measures the time from `kubectl apply` to Ready, in turn with the time that Kubernetes needs for the same objects without the
-# operator. It needs jq, an installed operator and nodes that have the images. It creates and deletes a namespace.
+# Measures the time from `kubectl apply` to Ready, alternating with the time that Kubernetes needs for the same objects without
+# the operator. It needs jq, an installed operator and nodes that have the images. It creates and deletes a namespace.
 #
 #   tests/e2e/measure-start.sh [PAIRS] [FILE]     default: 5, and examples/dledger.yaml
 set -euo pipefail
@@ -20,7 +20,7 @@ remove() { # FILE
   k delete -f "$1" --cascade=foreground >/dev/null
   k delete pods,persistentvolumeclaims --all >/dev/null
 }
-# Without labels and owners, so that the operator ignores them, and without their addresses.
+# Copies the cluster's objects without their addresses, and without labels and owners so that the operator ignores the copies.
 copy_objects() {
   k get serviceaccounts,configmaps,services,poddisruptionbudgets,statefulsets -l rocketcluster.io/cluster -o json |
     jq '.items[] |= (del(.status) | .metadata |= {name} | if .spec.clusterIP != "None" then del(.spec.clusterIP, .spec.clusterIPs) else . end)'

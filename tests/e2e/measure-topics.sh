@@ -19,7 +19,7 @@ trap finish EXIT
 
 k() { kubectl -n "$namespace" "$@"; }
 since() { awk -v from="$1" -v to="$EPOCHREALTIME" 'BEGIN { printf "%.2f", to - from }'; }
-# The directories in /proc of the processes whose environment has this entry.
+# Prints the directories in /proc of the processes whose environment has this entry.
 processes() { grep -lzx -- "$1" /proc/[0-9]*/environ 2>/dev/null | xargs -r -n1 dirname || true; }
 cpu_seconds() { # directories
   local p
@@ -29,7 +29,7 @@ cpu_since() { awk -v from="$1" -v to="$(cpu_seconds "${@:2}")" 'BEGIN { printf "
 topics() { # names
   printf -- '---\n{"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketTopic", "metadata": {"name": "%s"}, "spec": {"clusterRef": {"name": "demo"}, "queues": 4}}\n' "$@"
 }
-# Waits until the watch has seen so many topics Ready whose names match.
+# Waits until the watch has seen `count` Ready topics whose names match `pattern`.
 wait_ready() { # pattern count pause
   local end=$((SECONDS + 1800))
   until [ "$(grep -x "$1 True" "$work/watch" | sort -u | wc -l)" -ge "$2" ]; do
@@ -37,7 +37,7 @@ wait_ready() { # pattern count pause
     sleep "$3"
   done
 }
-one_more() { # prefix: prints the times of five single topics, sorted
+one_more() { # prefix: creates five topics one at a time, and prints their times to Ready, sorted
   local n begun
   for n in 1 2 3 4 5; do
     sleep 2

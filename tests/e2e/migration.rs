@@ -1,5 +1,6 @@
-//! A cluster takes over from two masters of Apache RocketMQ 4.9.7 while messages flow, and gives
-//! the groups back. It takes over only with their whole logs, and ends as an ordinary cluster.
+//! A cluster takes over from two masters of Apache RocketMQ 4.9.7 while messages flow, and hands
+//! the groups back. It takes over only once it has their whole logs, and ends up as an ordinary
+//! cluster.
 
 use std::fs::File;
 use std::path::Path;
@@ -33,7 +34,7 @@ const LOG_FILE_BYTES: usize = 8 << 20;
 #[derive(Clone, Copy, PartialEq)]
 enum OldBrokerRole {
     Master,
-    /// Of the new master with the same name.
+    /// A slave of the new master with the same broker name.
     Slave,
 }
 
@@ -63,7 +64,8 @@ fn old_objects() -> Value {
     ])
 }
 
-/// The pod `old` on the volume of the old brokers. Each container gets the fields that all have.
+/// Returns the pod `old`, which mounts the volume of the old brokers. The common fields are added
+/// to each container.
 fn old_pod(containers: impl IntoIterator<Item = Value>) -> Value {
     let containers = Vec::from_iter(containers.into_iter().map(|mut container| {
         container["imagePullPolicy"] = json!("IfNotPresent");
@@ -85,7 +87,8 @@ fn old_pod(containers: impl IntoIterator<Item = Value>) -> Value {
     }})
 }
 
-/// Starts Apache's brokers in one pod, and with masters also their name server. Returns its address.
+/// Starts Apache's brokers in one pod, together with their name server if they are masters. Returns
+/// the pod's address.
 async fn start_old_brokers(space: &TestNamespace, role: OldBrokerRole) -> Result<String> {
     let container = |name: &str, arguments: &[&str]| {
         let paths = ["-Drocketmq.home.dir=/rocketmq", "-cp", "/java/servers/*"];
@@ -125,7 +128,7 @@ async fn start_old_brokers(space: &TestNamespace, role: OldBrokerRole) -> Result
     .await
 }
 
-/// Stops the containers of the pod `old` in order, and waits for their end.
+/// Shuts down the containers of the pod `old` cleanly, and waits until they have exited.
 async fn delete_old_pod(space: &TestNamespace) -> Result<()> {
     space.kubectl(&["delete", "pod", "old"]).await.map(drop)
 }
@@ -179,7 +182,7 @@ pub(crate) async fn a_cluster_takes_over_from_apache_masters(space: TestNamespac
     let mut traffic = clients.start_traffic(JAVA[0], &old, TOPIC, RATE).await?;
 
     let names = MASTERS.map(|(name, _)| name);
-    // The client asks for routes every second.
+    // A short drain period suffices, because the client refreshes its routes every second.
     let migration = json!({"nameServers": [old], "drainPeriod": "3s"});
     let config = json!({"mappedFileSizeCommitLog": LOG_FILE_BYTES, "cleanResourceInterval": 500});
     let broker = json!({"groups": 2, "names": names, "config": config});
@@ -264,7 +267,7 @@ async fn lose_and_recopy_oldest_file(space: &TestNamespace, old_master: &str) ->
     wait_for_step(space, MigrationStep::InSync).await
 }
 
-/// The directory of this machine that is the volume of a pod.
+/// Returns the directory on this machine that backs the volume of a pod.
 async fn volume_directory(space: &TestNamespace, pod: &str) -> Result<String> {
     let claim: PersistentVolumeClaim = space.get(&format!("data-{pod}")).await?;
     let name = claim.spec.and_then(|spec| spec.volume_name);
@@ -307,7 +310,10 @@ async fn give_back(space: &TestNamespace, load: &InFlightLoad) -> Result<()> {
     }
     let inspect = async |pod: &str| rocket(space, &["inspect-store", pod]).await;
     let refusal = inspect("broker-0-0").await.err();
-    expect_error_contains(&refusal.context("a running broker")?, "still has brokers")?;
+    expect_error_contains(
+        &refusal.context("a running broker")?,
+        "still has running brokers",
+    )?;
 
     let hibernate = async {
         rocket(space, &["hibernate"]).await?;

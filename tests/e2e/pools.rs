@@ -1,4 +1,5 @@
-//! The two ways to another storage class, under a load with keys, timers and open transactions.
+//! The two ways to move to another storage class, under a load with keys, timers and open
+//! transactions.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
@@ -14,7 +15,7 @@ use crate::kubernetes::{TestNamespace, wait_until};
 use crate::scenarios::{NAMESRV, cluster};
 use crate::topics::{check_ready, object};
 
-/// Messages a second of each type.
+/// The rate of each message type, in messages a second.
 const RATE: u32 = 20;
 
 /// Makes a copy of the default storage class, and returns its name.
@@ -60,8 +61,8 @@ async fn start(space: &TestNamespace, mode: &str, types: &[&str]) -> Result<Vec<
     Ok(load)
 }
 
-/// Gives the cluster this one pool with a second class. Then only these brokers have claims, all of
-/// that class, and the load has lost nothing.
+/// Makes this pool, with a second storage class, the cluster's only pool. Then checks that only the
+/// given brokers have claims, that all claims have that class, and that the load has lost nothing.
 async fn move_to(
     space: &TestNamespace,
     mut pool: Value,
@@ -103,7 +104,8 @@ async fn move_to(
         .map(drop)
 }
 
-/// The group keeps its number, so it keeps its queues, and no key is out of order.
+/// A group moves to another storage class in place. It keeps its number and therefore its queues,
+/// so no key is out of order.
 pub(crate) async fn a_cluster_moves_to_another_storage_class(space: TestNamespace) -> Result<()> {
     let load = start(&space, "dledger", &["fifo", "timer", "transaction"]).await?;
     move_to(
@@ -115,8 +117,8 @@ pub(crate) async fn a_cluster_moves_to_another_storage_class(space: TestNamespac
     .await
 }
 
-/// The new pool has another number, so the lowest group is drained. `kubectl scale` then changes
-/// the new pool.
+/// The cluster moves to a pool with another group number, so the lowest group is drained.
+/// `kubectl scale` then scales the new pool.
 pub(crate) async fn a_pool_is_drained_and_removed(space: TestNamespace) -> Result<()> {
     let load = start(&space, "multi-master", &["timer", "transaction"]).await?;
     move_to(

@@ -1,5 +1,5 @@
-//! Scenarios with several copies of each message: rolling restarts, lost masters, changes of the
-//! mode and of the number of copies, elections.
+//! Scenarios with replicated messages: rolling restarts, lost masters, changes of the mode and of
+//! the number of replicas, and elections.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,8 @@ pub(crate) const KEPT: u32 = 300;
 /// Longest gap in sends (ms) that an election or a client's change to another broker may cause on a
 /// busy machine.
 const GAP: u64 = 10_000;
-/// The same when a machine loses its power, because the client's own timeouts are added.
+/// The longest gap in sends (ms) when a machine loses power. It is longer than [`GAP`], because the
+/// client's own timeouts add to it.
 pub(crate) const POWER_GAP: u64 = 30_000;
 
 /// The role of each broker pod according to the status.
@@ -57,7 +58,7 @@ fn election_term(cluster: &RocketCluster) -> i64 {
     term_of(cluster).unwrap_or(0)
 }
 
-/// Whether exactly so many brokers are requested, and all are ready.
+/// Returns whether the spec asks for exactly `count` brokers, and all of them are ready.
 fn has_ready_brokers(cluster: &RocketCluster, count: usize) -> bool {
     let count = i32::try_from(count).ok();
     cluster
@@ -66,8 +67,8 @@ fn has_ready_brokers(cluster: &RocketCluster, count: usize) -> bool {
         .is_some_and(|s| s.desired_brokers == count && s.ready_brokers == count)
 }
 
-/// Checks that nothing was written to a cluster between two reads. On a busy machine a pod may miss
-/// a probe or a leader may change, which the status has to tell.
+/// Checks that a RocketCluster was not written between two reads. Status changes are tolerated if a
+/// pod missed a probe or the leader changed, which can happen on a busy machine.
 fn check_not_written(before: &RocketCluster, after: &RocketCluster) -> Result<()> {
     let health = |cluster: &RocketCluster| {
         let conditions = cluster.status.iter().flat_map(|s| &s.conditions);
@@ -136,7 +137,7 @@ async fn serve_and_roll(
     let flow = clients
         .start_traffic(JAVA[1], NAMESRV, "rolling", RATE)
         .await?;
-    // This makes the operator look at the brokers while the next client runs.
+    // Trigger a reconcile, so that the operator inspects the brokers while the next client runs.
     let look = ["annotate", "pod", "demo-broker-0-0", "example.org/look=now"];
     space.kubectl(&look).await?;
     clients
@@ -152,7 +153,7 @@ async fn serve_and_roll(
         .await?;
     let order = replace_all(&space, "broker", &before).await?;
     let ended = space.wait_ready("demo").await?;
-    // A busy machine may elect a new leader at any time, which changes the right order.
+    // A busy machine may elect a new leader at any time, which changes the expected restart order.
     let is_planned = election_term(&ended) <= election_term(&begun) + 1;
     for group in led.iter().map(|pod| group_of(pod)).filter(|_| is_planned) {
         let last = order.iter().rfind(|pod| group_of(pod) == group);
@@ -170,8 +171,8 @@ async fn serve_and_roll(
     check_send_gap(GAP, &report)
 }
 
-/// Prevents Kubernetes from creating new pods, with a quota. To the others this looks like a broken
-/// machine.
+/// Uses a quota to prevent Kubernetes from creating new pods. To the remaining servers, a pod that
+/// stays missing looks like a failed machine.
 pub(crate) async fn block_pod_creation(space: &TestNamespace) -> Result<()> {
     let quota: ResourceQuota = serde_json::from_value(
         json!({"metadata": {"name": "no-new-pods"}, "spec": {"hard": {"pods": "0"}}}),
@@ -191,7 +192,8 @@ pub(crate) async fn unblock_pod_creation(space: &TestNamespace, stateful_set: &s
         .api::<ResourceQuota>()
         .delete("no-new-pods", &DeleteParams::default())
         .await?;
-    // Kubernetes waits longer after each failed attempt, unless the object changes.
+    // Touch the StatefulSet, because Kubernetes backs off after each failed attempt unless the
+    // object changes.
     space
         .kubectl(&["annotate", "statefulset", stateful_set, "e2e/try-again=yes"])
         .await
@@ -210,7 +212,7 @@ async fn kill_pod(space: &TestNamespace, pod: &str) -> Result<String> {
     old.context("a pod without a uid")
 }
 
-/// Waits until the pod is gone, or until another one has its name if a uid is given.
+/// Waits until the pod is gone or, if a uid is given, until a pod with another uid has replaced it.
 async fn wait_deleted(space: &TestNamespace, pod: &str, uid: Option<String>) -> Result<()> {
     wait_until(&format!("{pod} to be gone"), async || {
         match space.api::<Pod>().get_opt(pod).await? {
@@ -221,8 +223,8 @@ async fn wait_deleted(space: &TestNamespace, pod: &str, uid: Option<String>) -> 
     .await
 }
 
-/// A master's pod is lost and stays away. Consumers read its messages from the slave, and producers
-/// use the other group. When it is back, no acknowledged message is missing.
+/// A master's pod is lost and stays down. Consumers read its messages from the slave, and producers
+/// use the other group. When the master returns, no acknowledged message is missing.
 pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "2m-2s-sync", json!({})))
@@ -296,9 +298,9 @@ async fn one_of_a_group_at_a_time<T>(
     }
 }
 
-/// While messages flow, a slave gets an empty volume on request and copies everything. Then the
-/// master is lost, and consumers find every message in that copy. The master's own volume is kept
-/// in spite of a request.
+/// While messages flow, a slave gets an empty volume on request and replicates everything. Then the
+/// master is lost, and consumers find every message in the new replica. A request to replace the
+/// master's own volume is not carried out.
 pub(crate) async fn a_copy_is_made_anew_on_request(space: TestNamespace) -> Result<()> {
     const REBUILD: &str = "rocketcluster.io/rebuild";
     let manifest = cluster("demo", "2m-2s-sync", json!({"groups": 1}));
@@ -345,8 +347,8 @@ pub(crate) async fn a_copy_is_made_anew_on_request(space: TestNamespace) -> Resu
     clients.consume(NAMESRV, "kept", KEPT).await.map(drop)
 }
 
-/// Changes from one broker to four with two copies of every message, then to more copies and back,
-/// without an interruption.
+/// Changes from one broker to four with two replicas of every message, then to more replicas and
+/// back, without an interruption.
 pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
@@ -367,8 +369,8 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
             ("2m-2s-sync", 2, 4),
             ("multi-master", 1, 2),
         ] {
-            // From now on the pods to be removed may go. New pods count after they have been ready
-            // once.
+            // From now on, the pods that are being removed may be unavailable. New pods count only
+            // after they have been ready once.
             replicas.set(copies);
             let broker = json!({"groups": 2, "replicasPerGroup": copies});
             space
@@ -487,8 +489,9 @@ async fn all_ready(space: &TestNamespace, count: usize) -> Result<()> {
     .await
 }
 
-/// The leader's machine loses its power while no operator runs. The group elects another leader by
-/// itself. So does a second cluster with failover, which loses its master and a name server.
+/// The leader's machine loses power while no operator runs, and the group elects another leader by
+/// itself. A second cluster with failover loses its master and a name server, and also recovers by
+/// itself.
 pub(crate) async fn an_elected_group_outlives_its_leaders_machine(
     space: TestNamespace,
 ) -> Result<()> {
@@ -557,7 +560,7 @@ async fn lose_machine(
     };
     let reports = goes_on.await;
 
-    // The same for the node.
+    // The node is started again even after a failure, because other scenarios need it.
     world.script("node-up.sh", &[number]).await?;
     let (report, promoted) = reports?;
     wait_for_node(world, node).await?;
@@ -658,7 +661,8 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     let mut now = pod_incarnations(&space.pods("demo", "broker").await?);
     now.retain(|pod, _| first.contains_key(pod)); // others may be on their way out
     ensure!(now == first, "restarted: {first:?} became {now:?}");
-    // It reads the status several times, and the status may change in between.
+    // Retry the check, because it reads the status several times and the status may change in
+    // between.
     wait_until("the leader in the status", async || {
         check_leader_status(&space).await
     })
@@ -689,7 +693,7 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     space.wait_replaced(&leader, &killed).await?;
     wait_for_full_group(&space, 3).await?;
 
-    // The longest gap of both phases counts, because the return of the pod may also cause one.
+    // Use the longest gap of both phases, because the pod's return may also cause a gap.
     let what = "the leader's pod deleted with no time to stop";
     rows.push((what, elected.and(flow.end().await?)));
     for (what, report) in rows {
@@ -778,7 +782,7 @@ async fn lose_volume(space: &TestNamespace, pod: &str) -> Result<()> {
     let old = claims.get(&claim).await?.uid();
     claims.delete(&claim, &DeleteParams::default()).await?;
     let killed = kill_pod(space, pod).await?;
-    // Before that, the status may be outdated.
+    // Wait for the new pod first, because the status may be stale until then.
     space.wait_replaced(pod, &killed).await?;
     let now = claims.get(&claim).await?.uid();
     ensure!(now != old, "the volume is still the old one");

@@ -30,7 +30,7 @@ pub(crate) async fn rocket(space: &TestNamespace, arguments: &[&str]) -> Result<
     .await
 }
 
-/// Waits until `Degraded` has this text, and returns its message.
+/// Waits until the message of the condition `Degraded` contains this text, and returns the message.
 async fn wait_degraded(space: &TestNamespace, text: &str) -> Result<String> {
     wait_until(&format!("Degraded to say \"{text}\""), async || {
         let message = condition(&space.get("demo").await?, "Degraded", "True")?;
@@ -56,7 +56,7 @@ impl NodeLossPrediction {
         })
     }
 
-    /// Waits until exactly the predicted groups take a message. The node must be down.
+    /// Waits until exactly the predicted groups accept a message. The node must be down.
     pub(crate) async fn check(&self, space: &TestNamespace) -> Result<()> {
         let groups = self.report["groups"].as_array().context("no groups")?;
         let predicted: BTreeSet<String> = groups
@@ -92,8 +92,8 @@ impl NodeLossPrediction {
     }
 }
 
-/// A wrong tag costs a running client no send. After a key that ends the start, the only broker
-/// serves again without a person.
+/// A wrong image tag fails no send of a running client. After a config key that breaks startup, the
+/// only broker recovers without manual intervention.
 pub(crate) async fn a_bad_change_undoes_itself(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
@@ -147,8 +147,8 @@ pub(crate) async fn a_bad_change_undoes_itself(space: TestNamespace) -> Result<(
     flow.end().await.map(drop)
 }
 
-/// A node of the default `2m-2s-sync` cluster loses its power for good. The status has said what
-/// that does, and the command that it names afterwards heals all pods.
+/// A node of the default `2m-2s-sync` cluster loses power permanently. The status has predicted the
+/// impact, and the command that it suggests afterwards repairs all pods.
 pub(crate) async fn the_pods_of_a_lost_node_are_rebuilt(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let operators = TestNamespace {
@@ -161,7 +161,7 @@ pub(crate) async fn the_pods_of_a_lost_node_are_rebuilt(space: TestNamespace) ->
         .await?;
     let clients = space.clients(Some(&survivor)).await?;
     let ready = space.wait_ready("demo").await?;
-    // Four brokers have only three nodes.
+    // The four brokers share three nodes, so the loss of one node can take out two of them.
     for kind in ["SurvivesNodeLoss", "SurvivesZoneLoss"] {
         condition(&ready, kind, "False")?;
     }
@@ -190,7 +190,7 @@ pub(crate) async fn the_pods_of_a_lost_node_are_rebuilt(space: TestNamespace) ->
     world.script("node-down.sh", &[number, "kill"]).await?;
     let healed = async {
         prediction.check(&space).await?;
-        // What Kubernetes does, more slowly, when the Node is deleted.
+        // Do by hand what Kubernetes would do, more slowly, when the Node is deleted.
         space.kubectl(&["cordon", victim]).await?;
         let mut lost = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;
         lost.retain(|pod| node_of(pod) == *victim);

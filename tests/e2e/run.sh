@@ -16,14 +16,14 @@ e2e=$(cd "$(dirname "$0")" && pwd)
 export REPOSITORY=${REPOSITORY:-localhost/rocketcluster} TAG=${TAG:-dev} NODES=${NODES:-3}
 say() { printf '[%4d s] %s\n' "$SECONDS" "$*"; }
 
-need() { # programs that this script does not install
+need() { # PROGRAM...: exits unless these programs exist, because this script does not install them
   local p; for p in "$@"; do command -v "$p" >/dev/null || { echo "tests/e2e/run.sh needs $p" >&2; exit 1; }; done
 }
 need cargo go mvn javac jlink
 [ -z "${E2E_KUBECONFIG:-}" ] || need kubectl helm buildah gcc readelf strip
 mkdir -p "$ROCKETCLUSTER_CACHE"
 
-# Both are cached, so only the first run is slow.
+# Prepares Kubernetes and the clients' image. Both are cached, so only the first run is slow.
 prepare() {
   if [ -z "${E2E_KUBECONFIG:-}" ]; then
     "$e2e/cluster/setup.sh"
@@ -61,7 +61,7 @@ main() {
 
   say "images"
   export E2E_GRPC_CLIENT=${clients%/*}/grpc-client
-  export MAX_MIB=52 # programs of the profile system are larger than those of a release
+  export MAX_MIB=52 # programs built with the profile `system` are larger than those of a release
   export KUBECACHEDIR=$archives/kubectl # otherwise kubectl would use its cache of an earlier cluster with the same address
   # The same programs with another tag, for rolling restarts.
   TAG=$TAG-next "$e2e/../../deploy/images.sh" "$archives" operator mqnamesrv mqbroker >/dev/null
@@ -93,7 +93,7 @@ main() {
     kubectl apply --namespace e2e-manifest --filename "$e2e/../../examples/single-master.yaml"
     kubectl wait --namespace e2e-manifest rocketcluster/demo --for condition=Ready --timeout 900s
     kubectl delete namespace e2e-manifest --timeout 900s
-    kubectl delete --filename "$RELEASE_ASSETS/install.yaml" --timeout 900s # Helm adopts no objects
+    kubectl delete --filename "$RELEASE_ASSETS/install.yaml" --timeout 900s # Helm would not adopt these objects
   else
     say "quick start"
     "$e2e/../../deploy/quickstart.sh" --load "$load" --tag "$TAG" --namespace e2e-quickstart \

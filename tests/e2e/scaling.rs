@@ -28,8 +28,8 @@ async fn broker_address(space: &TestNamespace, pod: &str) -> Result<String> {
     Ok(format!("{}:10911", ip.context("no address")?))
 }
 
-/// Creates a topic on this broker only, and a consumer group that has read nothing of another topic
-/// there.
+/// Creates a topic on this broker only, and a consumer group that has consumed nothing of another
+/// topic on this broker.
 pub(crate) async fn create(
     space: &TestNamespace,
     pod: &str,
@@ -51,10 +51,10 @@ pub(crate) async fn create(
         .await?)
 }
 
-/// A second group helps at once: it has the topics of the first one before it takes messages. Then
-/// it is removed, with a topic that only it has, and with consumers that do not come back. No
-/// message is lost, and no broker that stays is touched. When it returns and leaves again, it waits
-/// for consumers that have only run while it was away.
+/// A second broker group is added, and gets the topics of the first before it accepts messages. It
+/// is then removed, although it has a topic of its own and consumers that never return. No message
+/// is lost, and no remaining broker is touched. When the group is added and removed again, its
+/// removal waits for consumers that ran only while it was gone.
 pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "multi-master", json!({"groups": 1})))
@@ -120,7 +120,8 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamesp
     scale("2").await?;
     takes(&space, "later", &["broker-0", "broker-1"]).await?;
 
-    // It has had this topic before, and has never seen `nightly`.
+    // The returned broker knows this topic from before, but has never seen the consumer group
+    // `nightly`.
     let returned_broker = broker_address(&space, broker).await?;
     let queue = MessageQueue::new("only-there", "broker-1", 1);
     send_to(&admin(), "shop", &queue, &returned_broker, b"", b"x").await?;
@@ -129,7 +130,8 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamesp
         .await?;
     ensure!(offset == Some(0), "nightly would begin at {offset:?}");
 
-    // These consumers have not reached it, although it runs.
+    // The consumer group `weekly` never reaches the returned broker, although that broker is
+    // running.
     create(&space, "demo-broker-0-0", "unused", "weekly", "only-there").await?;
     scale("1").await?;
     wait_until("the drain to wait for both consumer groups", async || {

@@ -74,13 +74,13 @@ pub(crate) struct Scenario {
     pub(crate) play: fn(TestNamespace) -> LocalBoxFuture<'static, Result<()>>,
     /// The scenario disturbs others, so it runs alone.
     pub(crate) alone: bool,
-    /// Why the scenario cannot run on this cluster, if so.
+    /// Returns the reason why the scenario cannot run on this cluster, if there is one.
     pub(crate) unless: fn(&TestEnvironment) -> Option<String>,
 }
 
 macro_rules! scenarios {
     ($($name:ident $(: $alone:ident)? $(, unless $unless:expr)?;)*) => {
-        /// All of them.
+        /// All scenarios.
         pub(crate) const SCENARIOS: &[Scenario] = &[$(Scenario {
             name: stringify!($name),
             play: |space| $name(space).boxed_local(),
@@ -178,7 +178,7 @@ pub(crate) fn cluster(name: &str, mode: &str, broker: Value) -> Value {
     })
 }
 
-/// Adds fields that are missing.
+/// Recursively adds the fields of `defaults` that `into` lacks.
 fn merge(into: &mut Value, defaults: &Value) {
     if let (Value::Object(into), Value::Object(defaults)) = (into, defaults) {
         for (key, value) in defaults {
@@ -290,8 +290,8 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
         space.expect_rejected(manifest, sentence).await?;
     }
 
-    // Changes that would lose something. The cluster is paused, so that nothing is started for this
-    // test.
+    // Try changes that would lose data. The clusters are paused, so that no pods are started for
+    // this test.
     for mut good in [
         cluster("good", "multi-master", json!({"groups": 2})),
         cluster("elects", "dledger", json!({})),
@@ -300,7 +300,7 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
         space.apply(&good).await?;
     }
 
-    const OTHER_LOG: &str = "to and from dledger there is no change in place, because the log formats differ: make a second cluster and migrate";
+    const OTHER_LOG: &str = "the mode cannot be changed to or from dledger, because the log formats differ: create a second cluster and migrate to it";
     for (name, change, sentence) in [
         ("good", json!({"mode": "dledger"}), OTHER_LOG),
         ("elects", json!({"mode": "2m-2s-sync"}), OTHER_LOG),
@@ -345,8 +345,8 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// Uses `examples/single-master.yaml` like a user. It also has empty fields, as templates print
-/// them, `kubectl scale` without a number in the spec, and a quota that prevents all pods.
+/// Applies `examples/single-master.yaml` as a user would. Also covers empty fields as templates
+/// print them, `kubectl scale` without a number in the spec, and a quota that prevents all pods.
 async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     block_pod_creation(&space).await?;
     let scale = async |name: &str| -> Result<Value> {
@@ -652,7 +652,7 @@ async fn drift_is_put_back(space: TestNamespace) -> Result<()> {
         .delete("demo-broker-0", &DeleteParams::default())
         .await?;
 
-    // As `kubectl set env` writes it.
+    // Make the change that `kubectl set env` would make.
     let edit = json!({"spec": {"template": {"spec": {"containers": [{"name": "broker", "env": [{"name": "DEBUG", "value": "1"}]}]}}}});
     space
         .api::<StatefulSet>()
@@ -699,8 +699,8 @@ async fn drift_is_put_back(space: TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// A planned restart is no reason for a warning. The operator also writes one when a cluster loses
-/// a server at another time.
+/// Checks that there are no warning Events, because a planned restart must not cause one. The
+/// operator does write a warning when a cluster loses a server unexpectedly.
 pub(crate) async fn no_warnings(space: &TestNamespace) -> Result<()> {
     let about = ListParams::default().fields("involvedObject.kind=RocketCluster,type=Warning");
     let warnings = space.api::<Event>().list(&about).await?.items;
@@ -800,7 +800,7 @@ async fn a_changed_key_rolls_the_brokers_one_by_one(space: TestNamespace) -> Res
     flow.end().await.map(drop)
 }
 
-/// The same program with another image tag, while messages are sent.
+/// Rolls out another image tag of the same program while messages are sent.
 async fn a_new_image_rolls_everything_one_by_one(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "multi-master", json!({})))
@@ -1025,7 +1025,7 @@ async fn a_restarted_operator_touches_nothing(space: TestNamespace) -> Result<()
     })
     .await?;
 
-    // The operator carries out a change, so it has looked at all clusters.
+    // Once the operator has created another cluster, it has also reconciled the existing ones.
     space
         .apply(&cluster("second", "single-master", json!({})))
         .await?;

@@ -80,7 +80,8 @@ pub(crate) async fn client_options(space: &TestNamespace) -> Result<[String; 3]>
     ])
 }
 
-/// The cluster moves to a Secret with another authority, which arrives after the new spec.
+/// Moves the cluster to a TLS Secret with another CA. The Secret is created only after the new spec
+/// has been applied.
 async fn change_tls_secret(space: &TestNamespace) -> Result<()> {
     let patch = json!({"spec": {"security": {"tls": {"secretRef": {"name": "mine"}}}}});
     let demo = validate(

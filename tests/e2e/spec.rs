@@ -12,7 +12,8 @@ use crate::kubernetes::{
 };
 use crate::scenarios::cluster;
 
-/// The cluster of the README starts where each container needs requests and a memory limit.
+/// The README's cluster starts under a quota that requires resource requests and a memory limit on
+/// every container.
 pub(crate) async fn the_smallest_file_fits_a_quota(space: TestNamespace) -> Result<()> {
     let hard = json!({"requests.cpu": "1", "requests.memory": "1Gi", "limits.memory": "5Gi"});
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "team"}, "spec": {"hard": hard}});
@@ -35,7 +36,7 @@ pub(crate) async fn the_smallest_file_fits_a_quota(space: TestNamespace) -> Resu
     .await
 }
 
-/// The second name server waits rather than share the zone of the first.
+/// The second name server stays pending rather than share the zone of the first.
 pub(crate) async fn zones_are_required(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
     let one_zone = json!({"topology.kubernetes.io/zone": "zone1"});
@@ -108,8 +109,8 @@ pub(crate) async fn the_operator_cannot_write_a_spec(space: TestNamespace) -> Re
     Ok(())
 }
 
-/// Server-side apply takes each feature from `x: {field: value}` to `x: {}`, and a renewal that
-/// somebody has patched in does not conflict with it.
+/// Server-side apply can change each feature from `x: {field: value}` to `x: {}`, and does not
+/// conflict with a renewal that somebody has patched in.
 pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -> Result<()> {
     let api = space.api::<RocketCluster>();
     let apply = async |features: Value| {
@@ -146,8 +147,8 @@ pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -
     Ok(())
 }
 
-/// The definition is open within the types of Kubernetes, so such a field reaches the operator like
-/// one of a newer definition.
+/// The CRD accepts unknown fields inside embedded Kubernetes types, so such a field reaches the
+/// operator just as a field of a newer CRD would. The operator reports it and changes nothing.
 pub(crate) async fn an_unknown_field_changes_nothing(space: TestNamespace) -> Result<()> {
     let pod = json!({"affinity": {"nodeAffinity": {"newer": true}}});
     let demo = cluster("demo", "single-master", json!({"pod": pod}));

@@ -1,5 +1,6 @@
-//! What applications notice of rolling restarts and failures. The scenarios collect the numbers;
-//! they are printed at the end and, with `E2E_WRITE_DOCS`, written into `docs/rolling-upgrade.md`.
+//! Statistics on how rolling restarts and failures affect applications. The scenarios collect the
+//! numbers, which are printed at the end and, with `E2E_WRITE_DOCS`, written into
+//! `docs/rolling-upgrade.md`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -13,7 +13,8 @@ use crate::topics::{check_ready, list, object};
 /// The label of the tenant's namespace.
 const TENANT: &str = "tenant_of_a_cluster";
 
-/// A tenant brings a password, uses its own topic and no other, and loses its user with its grant.
+/// A tenant supplies its own password, can use its own topic and no other, and loses its user when
+/// its grant is revoked.
 pub(crate) async fn a_tenant_keeps_to_its_prefix(space: TestNamespace) -> Result<()> {
     let tenant = space.world.namespace(TENANT).await?;
     let result = use_cluster(&space, &tenant).await;
@@ -21,7 +22,8 @@ pub(crate) async fn a_tenant_keeps_to_its_prefix(space: TestNamespace) -> Result
     result
 }
 
-/// A topic that does not ask for its deletion outlives its namespace.
+/// A topic survives the deletion of its namespace, unless its object asks for the topic to be
+/// deleted.
 pub(crate) async fn a_deleted_namespace_leaves_its_messages(space: TestNamespace) -> Result<()> {
     const MESSAGES: u32 = 20;
     let tenant = space.world.namespace("tenant_that_leaves").await?;
@@ -50,7 +52,7 @@ async fn use_cluster(space: &TestNamespace, tenant: &TestNamespace) -> Result<()
     };
     let mut demo = cluster("demo", "single-master", json!({}));
     demo["spec"]["security"] = json!({"authentication": {}, "tls": {}});
-    // The consumer groups of the test's clients begin with it.
+    // The prefix is `c-`, because the consumer groups of the test's clients begin with it.
     demo["spec"]["tenants"] = json!([{"namespace": tenant.name, "prefix": "c-"}]);
     let salaries = declare("RocketTopic", "salaries", json!({}));
     space.apply(&list(&[demo, salaries.clone()])).await?;

@@ -1,4 +1,4 @@
-//! Scenarios of topics and consumer groups as objects.
+//! Scenarios in which topics and consumer groups are Kubernetes objects.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub(crate) fn list(items: &[Value]) -> Value {
     json!({"apiVersion": "v1", "kind": "List", "items": items})
 }
 
-/// The condition `Ready` of the newest generation.
+/// Checks the condition `Ready` of the object's latest generation.
 pub(crate) fn check_ready(
     generation: Option<i64>,
     status: Option<MetadataResourceStatus>,
@@ -88,8 +88,8 @@ async fn wait_for_queues(space: &TestNamespace, topic: &str, number: i32) -> Res
     .await
 }
 
-/// A topic, a group and their cluster are applied together. What somebody changes is put back, also
-/// on a broker that was down meanwhile. Topics without an object stay as they are.
+/// A topic, a consumer group and their cluster are applied together. Manual changes are reverted,
+/// even on a broker that was down meanwhile. Topics without an object are left alone.
 pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Result<()> {
     let orders = |queues: i32| {
         object(
@@ -173,8 +173,8 @@ pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Resul
         .await
 }
 
-/// While no operator runs, a topic's object is deleted, and a whole namespace. Nothing holds them.
-/// The operator deletes the topic when it is back.
+/// While no operator runs, a topic's object and a whole namespace are deleted, and nothing blocks
+/// their deletion. The operator deletes the topic once it is back.
 pub(crate) async fn objects_are_deleted_without_an_operator(space: TestNamespace) -> Result<()> {
     let topic = |name: &str, when: &str| {
         object(
@@ -237,7 +237,7 @@ pub(crate) async fn objects_are_deleted_without_an_operator(space: TestNamespace
         .await
     }
     .await;
-    // The other scenarios need it, too.
+    // Start the operator again even after a failure, because other scenarios need it.
     scale(1).await?;
     away?;
     wait_for_queues(&space, "gone", 0).await?;

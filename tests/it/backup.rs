@@ -83,7 +83,7 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
     config.broker_name = "broker-b".to_owned();
     let restored = start_broker(config).await;
     let address = restored.state.node.listen_address().to_string();
-    // The route has the broker when it has become a master.
+    // The broker appears in the route once it has become a master.
     assert_eq!(send(&rig, "broker-b", "e").await, 4);
     let offset = admin.consumer_offset(&address, GROUP, TOPIC, 0).await;
     assert_eq!(offset.unwrap(), Some(2));

@@ -1,5 +1,5 @@
-//! A name server and a broker get invalid input. They must close the connection or refuse the
-//! request with a text, and continue to serve others.
+//! A name server and a broker get invalid input. They must close the connection or reject the
+//! request with a remark, and continue to serve other clients.
 
 use std::net::SocketAddr;
 
@@ -255,7 +255,8 @@ async fn a_batch_with_an_incomplete_last_message_is_refused() {
     rig.stop().await;
 }
 
-/// Unlike the resident size, this includes memory that is reserved and not written yet.
+/// Returns the number of allocated bytes. Unlike the resident size, it includes memory that is
+/// reserved but not yet written.
 fn allocated_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status

@@ -1,4 +1,4 @@
-//! The console against a running broker, as a browser asks it.
+//! Tests of the console against a running broker, with the requests that a browser would send.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -52,7 +52,7 @@ impl ConsoleClient {
         Self(address)
     }
 
-    /// Returns the status and everything else of the response.
+    /// Sends a request, and returns the status code and the rest of the response.
     async fn request(&self, first: &str, headers: &str, body: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.0).await.unwrap();
         let host = self.0;
@@ -177,7 +177,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
             .await
             .contains("9007199254740993")
     );
-    // A search sends what it finds before its end.
+    // A search streams its results before it has finished.
     let found = browser.page("/messages?topic=orders&text=first").await;
     let parts = [
         "transfer-encoding: chunked",
@@ -192,11 +192,12 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
             .unwrap_or_else(|| panic!("{part} is not in {found}"))
     });
     assert!(places.is_sorted(), "{found}");
-    // Below a path of a proxy, all links have the path.
+    // If a proxy serves the console under a path prefix, all links have that prefix.
     let header = "x-forwarded-prefix: /mq\r\n";
     let (_, below) = browser.request("GET /mq/topics", header, "").await;
     assert!(below.contains(r#"href="/mq/topics/orders""#), "{below}");
-    // A name that any web site could give to this computer.
+    // A foreign host name is rejected, because any web site could point its name at this computer
+    // (DNS rebinding).
     let header = "host: evil.example\r\n";
     assert_eq!(browser.request("GET /topics", header, "").await.0, 421);
 
@@ -221,7 +222,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
     let offset = admin.consumer_offset(&broker, "billing", "orders", 0).await;
     assert_eq!(offset.unwrap(), Some(3), "{response}");
 
-    // A search is kept for everybody, by the name servers.
+    // A saved search is stored in the name servers, so every console sees it.
     let search = "topic=orders&tag=new&from=-1h";
     let form = format!("token={token}&name=new+ones&{search}&back=/messages?topic=orders");
     let (status, response) = browser.post("/messages", &form).await;
@@ -231,7 +232,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
     let link = "href=\"/messages?from=-1h&amp;tag=new&amp;topic=orders\"";
     assert!(kept.contains(link) && kept.contains(">new ones<"), "{kept}");
 
-    // A message with a delay level waits.
+    // A message with a delay level is shown as waiting.
     let (queue, address) = {
         let route = admin.topic_route("orders").await.unwrap().unwrap();
         publish_queues(&route, "orders").remove(0)
@@ -251,7 +252,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
     assert_eq!(again[0].body, br#"{"id":9007199254740993}"#);
     assert_eq!(again[0].properties.get("RETRY_TOPIC"), None);
 
-    // Without leave, nothing changes.
+    // A console that does not allow changes rejects them.
     let reader = ConsoleClient::start(&rig, false).await;
     assert_eq!(reader.post("/topics/orders/delete", &form).await.0, 403);
     assert!(admin.topic_route("orders").await.unwrap().is_some());
@@ -269,7 +270,7 @@ async fn two_thousand_topics_and_a_broker_that_does_not_answer() {
         .create_topics(&rig.broker_address(), &topics)
         .await
         .unwrap();
-    // It accepts connections, and that is all.
+    // This broker accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let header = RegisterBrokerRequestHeader {
         broker_name: "broker-b".to_owned(),
@@ -416,11 +417,11 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
         });
         assert_eq!(page.await["rows"], json!([]));
     }
-    // A script: root:secret.
+    // A script signs in with basic authentication, as root:secret.
     let basic = "authorization: Basic cm9vdDpzZWNyZXQ=\r\n";
     assert_eq!(browser.request("GET /topics.json", basic, "").await.0, 200);
 
-    // Somebody has signed in at a proxy, which sends the name.
+    // A user has signed in at a proxy, which passes the user name in a header.
     let by_proxy = console::ConsoleSettings {
         auth_proxy: Some(console::AuthProxySettings::new(
             console::HeaderName::from_static("x-user"),
@@ -464,10 +465,10 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
         "{page}"
     );
     assert_eq!(proxied.request("GET /", &asked("console"), "").await.0, 403);
-    // Two names: one of them is a client's.
+    // Two user names are rejected, because one of them must come from the client.
     let two = asked("root") + &asked("clerk");
     assert_eq!(proxied.request("GET /", &two, "").await.0, 303);
-    // From another address the name does not count.
+    // The header is ignored if it does not come from the proxy's address.
     let elsewhere = console::AuthProxySettings::new(
         console::HeaderName::from_static("x-user"),
         vec![console::network("10.0.0.0/8").unwrap()],
@@ -499,7 +500,7 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     let long = format!("token={token}&user={}", "a".repeat(17 << 10));
     assert_eq!(browser.post("/sign-in", &long).await.0, 413);
 
-    // A session ends with its user.
+    // A session ends when its user is deleted.
     assert_eq!(browser.request("GET /", &cookies[1], "").await.0, 200);
     admin.delete_user(&broker, "clerk").await.unwrap();
     assert_eq!(browser.request("GET /", &cookies[1], "").await.0, 303);
@@ -509,7 +510,8 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     assert_eq!(browser.request("GET /", &cookies[0], "").await.0, 303);
     rig.stop().await;
 
-    // If brokers serve everybody, a password proves nothing.
+    // Signing in is refused if the brokers do not require authentication, because they cannot
+    // verify a password then.
     let rig = TestCluster::start().await;
     let open = ConsoleClient::start_with(&rig, settings).await;
     let (status, response) = open.request("GET /cluster.json", basic, "").await;
@@ -524,7 +526,8 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
 async fn idle_connections_give_way_to_new_ones() {
     let admin = harness::admin_client("");
     let browser = ConsoleClient::start_as(admin, console::ConsoleSettings::default()).await;
-    // Without a limit of connections, each would be told in the end that its form is late.
+    // Without a connection limit, each of these connections would eventually get a timeout response
+    // instead of being closed.
     let mut idle = Vec::new();
     for _ in 0..300 {
         let mut stream = TcpStream::connect(browser.0).await.unwrap();
@@ -585,7 +588,7 @@ async fn lite_topics_are_created_found_and_shown_with_their_lag() {
     rig.stop().await;
 }
 
-/// A connected member of a group that reports nothing about itself, as those that speak gRPC.
+/// Connects a member of a consumer group that reports nothing about itself, like a gRPC client.
 async fn join(rig: &TestCluster, group: &str, topic: &str) -> RecordingClient {
     let client = RecordingClient::new(rig.broker_address().parse().unwrap());
     client.answers(|request| {
@@ -672,7 +675,8 @@ async fn a_message_that_has_failed_is_not_shown_as_consumed() {
     let is_found = |page: &Value| page["findings"][0]["reason"] == "deadLetters";
     browser.json("/groups/billing.json", is_found).await;
 
-    // A group that pops: the broker itself retries what is not acknowledged, and then gives up.
+    // For a group that pops, the broker itself retries unacknowledged messages, and eventually
+    // gives up.
     client.create_topic("parcels", 1).await;
     client
         .produce("parcels", 0, "B0", "UNIQ_KEY\x01B0\x02")
@@ -745,7 +749,7 @@ async fn only_the_group_that_is_slower_than_its_producers_is_called_slow() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_name_server_shows_and_only_brokers_have_a_page() {
     let rig = TestCluster::start().await;
-    // It accepts connections, and that is all.
+    // This name server accepts connections but never responds.
     let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let frozen_address = frozen.local_addr().unwrap().to_string();
     let list = format!("{};{frozen_address}", rig.name_server.address());

@@ -96,6 +96,88 @@ fn the_page_of_the_chart_has_every_value() {
     let mut table = String::from("| Value | Default | Meaning |\n|---|---|---|\n");
     value_rows("", &schema, &values, &mut table);
     assert_section("charts/rocketcluster-operator/README.md", "values", &table);
+    assert_section("docs/chart-values.md", "values", &table);
+}
+
+/// The page contains copies of the programs, because mdBook's `{{#include}}` shows nothing when a
+/// page is read in the repository.
+#[test]
+fn the_clients_page_shows_the_example_programs() {
+    for (language, file) in [
+        ("java", "java/Orders.java"),
+        ("xml", "java/pom.xml"),
+        ("go", "go/main.go"),
+        ("python", "python/orders.py"),
+    ] {
+        let path = format!("examples/clients/{file}");
+        let source = fs::read_to_string(Path::new("..").join(&path)).unwrap();
+        let code_block = format!("```{language}\n{source}```\n");
+        assert_section("docs/clients.md", &path, &code_block);
+    }
+}
+
+#[test]
+fn no_page_needs_mdbook_to_show_its_content() {
+    for (name, page) in pages() {
+        assert!(!page.contains("{{#"), "docs/{name} has a directive");
+    }
+}
+
+/// The lines of all code blocks in a README, without their comments.
+fn commands(readme: &str) -> Vec<&str> {
+    let code_blocks = readme.split("```").skip(1).step_by(2);
+    code_blocks
+        .flat_map(str::lines)
+        .map(|line| line.split_once(" # ").map_or(line, |(code, _)| code))
+        .map(str::trim_end)
+        .collect()
+}
+
+#[test]
+fn the_chinese_readme_has_the_commands_links_and_figures_of_the_english_one() {
+    let english = fs::read_to_string("../README.md").unwrap();
+    let chinese = fs::read_to_string("../README.zh-CN.md").unwrap();
+
+    assert!(commands(&english).contains(&"./test.sh"));
+    assert_eq!(commands(&chinese), commands(&english));
+
+    // The table of contents and the link to the other language differ.
+    let is_shared = |link: &&str| !link.starts_with('#') && !link.starts_with("README");
+    let files = |readme| BTreeSet::from_iter(links(readme).filter(is_shared));
+    assert_eq!(files(&chinese), files(&english));
+
+    assert_eq!(figures(&chinese), figures(&english));
+}
+
+#[test]
+fn the_tables_of_contents_of_the_readmes_list_every_section() {
+    for name in ["README.md", "README.zh-CN.md"] {
+        let readme = fs::read_to_string(Path::new("..").join(name)).unwrap();
+        let headings = readme.lines().filter(|line| line.starts_with("## "));
+        let sections = Vec::from_iter(headings.flat_map(anchors));
+        let entries = Vec::from_iter(links(&readme).filter_map(|link| link.strip_prefix('#')));
+        assert_eq!(entries, sections, "{name}");
+    }
+}
+
+/// The numbers in the table of measurements, which is the table that has ratios.
+fn figures(page: &str) -> Vec<&str> {
+    let has_ratios = |paragraph: &&str| paragraph.starts_with('|') && paragraph.contains('×');
+    let table = page.split("\n\n").find(has_ratios).unwrap();
+
+    // The first column describes the measurement.
+    let number = Regex::new(r"\d[\d,.]*").unwrap();
+    let cells = table.lines().flat_map(|row| row.split('|').skip(2));
+    cells
+        .flat_map(|cell| number.find_iter(cell))
+        .map(|figure| figure.as_str())
+        .collect()
+}
+
+#[test]
+fn the_readme_has_the_figures_of_the_performance_page() {
+    let readme = fs::read_to_string("../README.md").unwrap();
+    assert_eq!(figures(&readme), figures(&pages()["performance.md"]));
 }
 
 /// The pages of the documentation, by their paths below `docs`.
@@ -176,7 +258,7 @@ fn the_site_has_every_page_and_no_broken_link() {
     }
 }
 
-/// The README, messages, alerts and comments name pages, too.
+/// Checks the links to pages in the README, messages, alerts and comments.
 #[test]
 fn every_page_and_section_that_is_named_outside_of_the_site_exists() {
     let pages = pages();
@@ -211,7 +293,8 @@ fn every_page_and_section_that_is_named_outside_of_the_site_exists() {
     }
 }
 
-/// The modules of the operator that have reasons, besides those that name `ConditionUpdate`.
+/// The operator's modules that define condition reasons, besides those that mention
+/// `ConditionUpdate`.
 const MODULES_WITH_REASONS: &[&str] = &[
     "controller::topics",
     "error",
@@ -222,7 +305,7 @@ const MODULES_WITH_REASONS: &[&str] = &[
     "upgrade_queue",
 ];
 
-/// The words in those modules that only look like reasons.
+/// The strings in the operator's modules that look like condition reasons but are not.
 const OTHER_WORDS: &str = "True False Unknown Ki Mi Gi Allow Deny Get Pub Sub Topic Group \
     RocketTopic RocketConsumerGroup RocketUser Reconcile Deleted Created Requested MasterResigned \
     ImagePull Insufficient NodeNotReady";

@@ -1,6 +1,6 @@
-//! A key that takes effect at once must be read from the current configuration wherever it is used,
-//! and not from the settings of the start. Only the store's settings are computed from both; they
-//! are updated after each change.
+//! Checks that a dynamic key, which takes effect without a restart, is always read from the current
+//! configuration and never from the startup settings. Only the store's settings are computed from
+//! both; they are updated after each change.
 
 use std::fs;
 use std::path::{Path, PathBuf};

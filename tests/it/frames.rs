@@ -59,9 +59,9 @@ fn exchanges() -> Vec<RecordedExchange> {
         .collect()
 }
 
-/// The responses to these codes depend on online clients, stored messages or committed offsets,
-/// which the recorded requests do not fully recreate. They are compared only if the code is the
-/// recorded one.
+/// The request codes whose responses depend on online clients, stored messages or committed
+/// offsets, which the recorded requests do not fully recreate. Such a response is compared only if
+/// its code matches the recorded one.
 const DEPENDS_ON_HISTORY: &[i32] = &[
     code::PULL_MESSAGE,
     code::QUERY_MESSAGE,
@@ -134,7 +134,7 @@ const OPTIONAL: &[&str] = &[
     "messageQueueAssignments",
     "haServerAddr",
     "masterAddr",
-    // Ours is for super users only.
+    // Our broker returns the password only to super users.
     "password",
     // Our own fields.
     "configHash",
@@ -146,7 +146,7 @@ fn members(body: &[u8]) -> Option<BTreeSet<String>> {
     Some(value.as_object()?.keys().cloned().collect())
 }
 
-/// What one answer has and the other lacks, except optional parts.
+/// Returns the names that only one of the two responses has, except optional ones.
 fn difference(ours: &BTreeSet<String>, recorded: &BTreeSet<String>) -> Vec<String> {
     ours.symmetric_difference(recorded)
         .filter(|name| !OPTIONAL.contains(&name.as_str()))
@@ -208,7 +208,8 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
         let oneway = request.is_oneway();
 
         let answer = if oneway {
-            // A request with a response follows, so that this one has been handled.
+            // Follow the one-way request with one that gets a response, to be sure that it has been
+            // handled.
             client.oneway(address, request).await.unwrap();
             client
                 .invoke(address, RemotingCommand::request(9999), TIMEOUT)
@@ -233,7 +234,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             continue;
         }
 
-        // The topics and groups of recorded pops are not there.
+        // The topics and groups of the recorded pops do not exist here.
         if POPS.contains(&exchange.code) && ours.code != response_code::SUCCESS {
             continue;
         }

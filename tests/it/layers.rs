@@ -77,7 +77,7 @@ const FORBIDDEN: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// The crates that may still have larger cycles of files, and strings as errors.
+/// The crates that may still have import cycles of more than two files, and use strings as errors.
 const EXEMPT: &[&str] = &["operator", "operator-core", "operator-executor"];
 
 const MAX_FILES_IN_CYCLE: usize = 2;

@@ -9,7 +9,8 @@ use protocol::header::GetLiteClientInfoRequestHeader;
 use protocol::{RemotingCommand, request_code, response_code};
 use serde_json::json;
 
-/// Creates the parent `chat` and its group `agents`, and so many messages in lite topics.
+/// Starts a cluster with the parent topic `chat` and its group `agents`, and sends the given number
+/// of messages to each lite topic.
 async fn start(messages: &[(&str, i64)]) -> TestCluster {
     let rig = TestCluster::start().await;
     let admin = &rig.admin;

@@ -1,5 +1,5 @@
-//! The chart's alerts and dashboards ask only for metrics that exist, and docs/monitoring.md has
-//! them all.
+//! Checks that the chart's alerts and dashboards query only metrics that exist, and that
+//! docs/monitoring.md lists all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -40,7 +40,7 @@ fn parse_descriptions(metrics: &str) -> MetricDescriptions {
     all
 }
 
-/// The rules of both files.
+/// Returns the alert rules of both rule files.
 fn alerts() -> Value {
     let read = |name: &str| -> Value {
         serde_saphyr::from_str(&file(&format!("{MONITORING}/{name}"))).unwrap()
@@ -114,7 +114,7 @@ async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
     ]
 }
 
-/// The names that a query can use.
+/// Returns the names of the series that a query can use for a metric of this kind.
 fn series(name: &str, kind: &str) -> Vec<String> {
     let endings: &[&str] = match kind {
         "counter" => &["_total"],
@@ -125,7 +125,7 @@ fn series(name: &str, kind: &str) -> Vec<String> {
     endings.iter().map(|end| format!("{name}{end}")).collect()
 }
 
-/// All texts below this key.
+/// Collects all strings that are stored under this key, at any depth.
 fn texts<'a>(key: &str, value: &'a Value, found: &mut Vec<&'a str>) {
     match value {
         Value::Object(fields) => {

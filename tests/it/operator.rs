@@ -243,7 +243,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         seen[broker].inventory.clone().unwrap()
     };
     let first = has(&seen, "broker-a");
-    // Topics that every broker makes itself are left out.
+    // Topics that every broker creates by itself are left out.
     let names: Vec<&String> = first.topics.keys().collect();
     assert_eq!(names, ["orders"]);
     assert_eq!(first.topics["orders"].write_queues, 3);
@@ -270,7 +270,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     assert!(unread.topics.is_empty(), "the group reads it: {unread:?}");
     assert_eq!(unread.groups[0].messages, 1);
 
-    // A reader that comes later begins before that message.
+    // A consumer group that is added later starts before the message that was just sent.
     let group = SubscriptionGroupConfig::new("weekly");
     admin.create_subscription_group(&to, &group).await.unwrap();
     let tables = PlannedMetadataCopy {
@@ -299,7 +299,7 @@ async fn topics_and_groups_are_changed_in_batches_and_versions_tell_of_it() {
     let topic = MetadataResourceKind::Topic;
     let group = MetadataResourceKind::ConsumerGroup;
 
-    // Few names are read one by one, and many with the whole table.
+    // A few names are read one by one, but many names are read by fetching the whole table.
     for (kind, count, mut spec) in [
         (
             topic,
@@ -389,7 +389,7 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     let strict = Broker::start(BrokerSettings::new(config).unwrap())
         .await
         .unwrap();
-    // Before it is registered, it does not know whether it is the master.
+    // Until the broker has registered, it does not know whether it is the master.
     rig.wait_until_registered("broker-b").await;
     let address = strict.state.node.listen_address().to_string();
     let client = RemotingClient::new(ClientConfig {
@@ -411,7 +411,8 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
         )
         .changes
     };
-    // What the broker refuses keeps no permission alive, and no quota away.
+    // Even if the broker rejects part of a change, removed permissions are revoked and the quota is
+    // applied.
     let deny = json!({"resource": "Topic:b", "actions": ["Pub"], "decision": "Deny"});
     let invalid = json!({"resource": "Topic:a-*", "actions": ["Pub"], "decision": "Deny", "sourceIps": ["nowhere"]});
     let wide = user(json!({"publish": ["a-*", "a-b-*", "c"], "permissions": [deny]}));
@@ -502,7 +503,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
     for (file, text) in secret {
         std::fs::write(directory.path().join(file), text).unwrap();
     }
-    // The options of the pods, with the directory in which the Secret is here.
+    // Use the pods' real options, but with the local directory of the Secret.
     let sets = operator_core::build::build(&cluster).stateful_sets;
     let pod = sets[0]
         .spec

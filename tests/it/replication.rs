@@ -23,10 +23,10 @@ use tokio::time::Instant;
 const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const TOPIC: &str = "T";
 const QUEUES: i32 = 2;
-/// Limit of a send's wait for the slave, and of silence on the replication stream.
+/// How long a send waits for the slave, and how long the replication stream may be silent.
 const SLAVE_TIMEOUT_MS: i32 = 300;
 const SILENCE_MS: i32 = 800;
-/// For a limit that a test must not reach.
+/// A timeout so long that no test reaches it.
 const NEVER_MS: i32 = 2 * TIMEOUT.as_millis() as i32;
 const SENDERS: usize = 4;
 
@@ -230,7 +230,8 @@ impl LoadGenerator {
                             .unwrap()
                             .insert(body, queue_position(&response));
                     }
-                    // These are enough messages for many chunks, and few enough for a slow machine.
+                    // This pause yields enough messages for many chunks, but few enough for a slow
+                    // machine.
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
                 codes
@@ -244,7 +245,8 @@ impl LoadGenerator {
         }
     }
 
-    /// The acknowledged messages, and how often each code was returned.
+    /// Stops the senders. Returns the acknowledged messages, and how often each response code was
+    /// returned.
     async fn end(self) -> (AckedMessages, BTreeMap<i32, u32>) {
         self.stop.store(true, Ordering::Relaxed);
         let mut codes = BTreeMap::new();

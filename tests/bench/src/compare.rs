@@ -1,6 +1,6 @@
-//! The command `bench compare`: runs Apache RocketMQ (upstream) and our broker in turns (A B A B …)
-//! with the same load, and prints the medians of the paired ratios. Some rows measure only our
-//! broker and have absolute bars.
+//! The command `bench compare`. It runs Apache RocketMQ (upstream) and our broker alternately (A B
+//! A B …) under the same load, and prints the medians of the paired ratios. Some rows measure only
+//! our broker and have absolute targets ("bars").
 
 use std::cell::RefCell;
 use std::fmt::Write as _;
@@ -15,6 +15,7 @@ use clap::{Args, ValueEnum};
 
 use super::cost::{self, BenchCostCheckArgs};
 use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementation};
+use super::servers::{Upstream, VERSION_4, VERSION_5};
 use super::summary::{BenchScenarioResult, DeliveryTime, SavedBenchResults, ThroughputRatio};
 use super::{failover, lite, pubsub, scenarios};
 
@@ -28,14 +29,19 @@ pub(crate) struct BenchCompareArgs {
         value_delimiter = ','
     )]
     rows: Vec<BenchScenario>,
-    /// Pairs of runs for each load.
+    /// The version of Apache RocketMQ to compare with. Rows that need a feature of 5.x always use
+    /// 5.5.0.
+    #[arg(long, default_value = VERSION_4, value_parser = [VERSION_4, VERSION_5], conflicts_with = "write")]
+    upstream: String,
+    /// Number of pairs of runs for each load.
     #[arg(long, default_value_t = 5)]
     pub(super) pairs: usize,
-    /// Seconds of each run. For loads with waiting consumers it is rounded up to a multiple of 10.
+    /// Duration of each run, in seconds. For loads with waiting consumers it is rounded up to a
+    /// multiple of 10.
     #[arg(long, default_value_t = 5.0)]
     pub(super) duration: f64,
-    /// Most seconds of load on upstream before a measurement. Its speed grows until the JIT has
-    /// compiled the important code.
+    /// Maximum time to warm up upstream before a measurement, in seconds. It keeps getting faster
+    /// until the JIT has compiled the hot code.
     #[arg(long, default_value_t = 180.0)]
     pub(super) warmup: f64,
     /// Loads of the row `send`: connections × requests in flight, separated by commas.
@@ -48,8 +54,8 @@ pub(crate) struct BenchCompareArgs {
     /// In the row `first-second`, the first second is compared with this many seconds after it.
     #[arg(long, default_value_t = 60.0)]
     pub(super) minute: f64,
-    /// Changes of the master in the rows `failover`, `switchover` and `dledger-failover`. Each takes
-    /// 30 to 60 s.
+    /// Number of master changes in the rows `failover`, `switchover` and `dledger-failover`. Each
+    /// takes 30 to 60 s.
     #[arg(long, default_value_t = 10)]
     pub(super) events: usize,
     /// A directory on a slow device, for the row `throttled`.
@@ -65,21 +71,25 @@ pub(crate) struct BenchCompareArgs {
     work_dir: Option<PathBuf>,
 }
 
-/// One block of results. Its name is also in the marks of the Markdown file.
+/// A scenario, which produces one block of results. Its name also appears in the marks of the
+/// Markdown file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum BenchScenario {
-    /// 1,000 to 10,000 sends a second to 50 topics, on which two consumer groups wait: CPU per send
-    /// and the time until its delivery.
+    /// 1,000 to 10,000 sends a second to 50 topics, on which two consumer groups wait: CPU per
+    /// send, and delivery latency.
     Pubsub,
-    /// The same, compared with a server that does only the reads and writes that no broker can avoid.
+    /// The load of `pubsub`, compared with a minimal server that does only the reads and writes
+    /// that no broker can avoid.
     PubsubFloor,
-    /// The same with gRPC clients, compared with Apache's proxy and broker 5.5.0 in one process.
+    /// The load of `pubsub` with gRPC clients, compared with Apache's proxy and broker 5.5.0 in one
+    /// process.
     PubsubGrpc,
-    /// The same, compared with the build of ours in ROCKETCLUSTER_EARLIER_BIN.
+    /// The load of `pubsub-grpc`, compared with our earlier build in ROCKETCLUSTER_EARLIER_BIN.
     EarlierGrpc,
-    /// The row `pubsub` in a dledger group and in controller mode, compared with that build.
+    /// The load of `pubsub` in a dledger group and in controller mode, compared with our earlier
+    /// build in ROCKETCLUSTER_EARLIER_BIN.
     EarlierReplicated,
-    /// The row `send`, compared with that build.
+    /// The load of `send`, compared with our earlier build in ROCKETCLUSTER_EARLIER_BIN.
     EarlierSend,
     /// The row `pubsub-floor` with gRPC clients.
     FloorGrpc,
@@ -87,9 +97,10 @@ pub(super) enum BenchScenario {
     FloorReplicated,
     /// p99 of sends on 64 connections, at 80 % of the rate that upstream sustains.
     TailLatency,
-    /// Sends with ASYNC_FLUSH, a new one for each response: TPS, broker CPU per message, p50, p99.
+    /// Closed-loop sends with ASYNC_FLUSH (each response triggers the next send): TPS, broker CPU
+    /// per message, p50, p99.
     Send,
-    /// 5,000 sends a second, independent of the responses: p50, p99.
+    /// Open-loop sends at 5,000 a second, regardless of the responses: p50, p99.
     Open,
     /// TPS with SYNC_FLUSH at 1x1, 16x1, 64x1.
     SyncFlush,
@@ -99,7 +110,8 @@ pub(super) enum BenchScenario {
     Pull,
     /// One consumer with an SQL92 expression that one in a thousand messages matches.
     Filter,
-    /// Delayed messages: a million that wait, and a hundred thousand that are due at once.
+    /// Delayed messages: a million that are pending, and a hundred thousand that become due at the
+    /// same time.
     Timers,
     /// Memory, idle and with 100 connections.
     Memory,
@@ -110,20 +122,21 @@ pub(super) enum BenchScenario {
     /// Start, reload and memory with 10,000 users that have 100,000 permissions, for both kinds of
     /// access control.
     Access,
-    /// Pages of the console in front of 50 brokers with 5,000 topics, its memory, and what it costs
-    /// the brokers.
+    /// The console with 50 brokers and 5,000 topics: page load times, its memory, and the load that
+    /// it puts on the brokers.
     Console,
-    /// From the start of the process to the registration, with an empty store; `rocketctl up` until
-    /// ready.
+    /// Startup time: from process start to registration with an empty store, and from
+    /// `rocketctl up` until the cluster is ready.
     Start,
-    /// From kill -9 to the next registration, with a million messages and with ten thousand queues.
+    /// Time from kill -9 to the next registration, with a million messages and with ten thousand
+    /// queues.
     Restart,
-    /// CPU per message if messages go to 4 or to 10,000 queues in turns.
+    /// CPU per message when messages go round-robin to 4 or to 10,000 queues.
     Queues,
-    /// Clients that speak gRPC, compared with Apache's proxy and broker 5.5.0 in one process:
-    /// sends, and receives of 32 with their acknowledgements.
+    /// gRPC clients, compared with Apache's proxy and broker 5.5.0 in one process: sends, and
+    /// receives of 32 messages with their acknowledgements.
     Grpc,
-    /// The same for messages that are popped through remoting.
+    /// Pops and acknowledgements as in the row `grpc`, but over remoting.
     Pop,
     /// A million popped messages that are not acknowledged; an idle broker with a port for gRPC.
     Leases,
@@ -133,13 +146,13 @@ pub(super) enum BenchScenario {
     LiteConsumers,
     /// Sends to 100,000 lite topics, compared with our ordinary sends.
     LiteSends,
-    /// A change of one topic among 10,000, compared with one among ten.
+    /// Time to change one topic among 10,000, compared with one among ten.
     TopicChange,
     /// How much slower sends get while a consumer reads a backlog from its beginning.
     Backlog,
     /// Latency of sends under ASYNC_FLUSH while every fdatasync takes 200 ms (strace).
     Stall,
-    /// The same on a slow device (--throttled-dir).
+    /// Latency of sends under ASYNC_FLUSH on a slow device (--throttled-dir).
     Throttled,
     /// TPS of the first second after a start, compared with the time after it.
     FirstSecond,
@@ -152,9 +165,10 @@ pub(super) enum BenchScenario {
     /// How long Java clients with default settings wait after kill -9 of their master, in controller
     /// mode; compared with Apache 5.5.0.
     Failover,
-    /// The same when our master is stopped with SIGTERM.
+    /// How long Java clients with default settings wait when our master is stopped with SIGTERM.
     Switchover,
-    /// The same after kill -9 in our dledger group.
+    /// How long Java clients with default settings wait after kill -9 of the leader of our dledger
+    /// group.
     DledgerFailover,
     /// Sends to our pair in controller mode, compared with our pair with fixed roles.
     FailoverThroughput,
@@ -169,7 +183,7 @@ impl BenchScenario {
     }
 }
 
-/// The name in the marks of the summary.
+/// The name in the marks that enclose the summary in the Markdown file.
 const SUMMARY: &str = "summary";
 /// Marks a row whose upstream was still getting faster.
 const NOT_WARM: &str = " †";
@@ -177,30 +191,33 @@ const NOT_WARM: &str = " †";
 /// Seconds at the beginning of each run that are not measured.
 const SHORT_WARMUP: f64 = 1.0;
 
-/// Seconds after which our broker syncs queues and index at a low rate. Loads with subscribers are
-/// measured for a multiple of it, so that this work counts.
+/// The interval in seconds at which our broker syncs its queues and index under light load. Loads
+/// with subscribers are measured for a multiple of this interval, so that the result includes this
+/// work.
 const SYNC_PERIOD: f64 = 10.0;
 
-/// Seconds of each run while upstream warms up.
+/// The duration of each run while upstream warms up, in seconds.
 pub(super) const WARMING_RUN: f64 = 3.0;
-/// This many consecutive runs are compared with the same number before them.
+/// To detect the end of the warm-up, this many of the latest runs are compared with as many runs
+/// before them.
 const WARM_RUNS: usize = 4;
-/// Upstream counts as warm when it got faster by less than this share.
+/// Upstream counts as warm once its speed has increased by less than this fraction.
 const WARMUP_TOLERANCE: f64 = 0.02;
 
-/// The part of the disk that must be free to compare brokers: that of upstream deletes files above
-/// 75 %.
+/// The fraction of the disk that must be free to compare brokers. Upstream's broker deletes files
+/// above 75 % usage.
 const MIN_FREE_DISK: f64 = 0.25;
-/// The same to count what our broker does, which refuses sends above 90 %.
+/// The fraction of the disk that must be free for `bench check`. Our broker rejects sends above 90
+/// % usage.
 const MIN_FREE_DISK_FOR_CHECK: f64 = 0.12;
 
 /// Settings and directories of a run.
 pub(super) struct BenchContext<'a> {
     pub(super) args: &'a BenchCompareArgs,
     pub(super) dir: PathBuf,
-    /// The part of the disk that must be free.
+    /// The fraction of the disk that must be free.
     least_free: f64,
-    pub(super) cache: PathBuf,
+    pub(super) upstream: Upstream,
     /// How long upstream was warmed up for each load; this is printed with the table.
     warmed: RefCell<Vec<String>>,
 }
@@ -215,9 +232,9 @@ pub(super) struct BenchResultRow {
     pub(super) range: String,
     pub(super) bar: String,
     pub(super) met: Option<bool>,
-    /// Set if the row compares our messages a second with upstream's.
+    /// Set if the row compares our throughput with upstream's.
     pub(super) throughput: Option<ThroughputRatio>,
-    /// Set if it compares the time until delivery with upstream's.
+    /// Set if the row compares our delivery latency with upstream's.
     pub(super) delivery: Option<DeliveryTime>,
 }
 
@@ -237,7 +254,7 @@ impl BenchResultRow {
         }
     }
 
-    /// The same without a bar.
+    /// An absolute result of our broker that is only reported and has no target.
     pub(super) fn reported(what: impl Into<String>, ours: f64, unit: &str) -> Self {
         BenchResultRow {
             bar: "–".into(),
@@ -255,7 +272,7 @@ impl BenchResultRow {
     }
 }
 
-/// Three significant digits, with thousands separators.
+/// Formats a number with three significant digits and thousands separators.
 fn format_number(value: f64) -> String {
     match value.abs() {
         v if v >= 1000.0 => {
@@ -275,15 +292,15 @@ fn format_number(value: f64) -> String {
     }
 }
 
-/// A measured value of a pair of runs.
+/// A metric that is compared between the two runs of a pair.
 pub(super) struct ComparedBenchMetric {
     what: &'static str,
     unit: &'static str,
     value: fn(&BenchLoadReport) -> f64,
     more_is_better: bool,
-    /// The least ratio.
+    /// The minimum ratio that meets the target, if there is a target.
     bar: Option<f64>,
-    /// Set for a time until delivery: the offered sends a second, and the percentile.
+    /// For a delivery latency, the offered rate in sends a second, and the percentile.
     delivery_rate_and_percentile: Option<(u32, u8)>,
 }
 
@@ -321,7 +338,8 @@ impl ComparedBenchMetric {
         }
     }
 
-    /// For a load with subscribers, with bars for the CPU time and for the median.
+    /// Returns the metrics of a load with subscribers, with the given targets for the CPU time and
+    /// for the median latency.
     pub(super) fn of_deliveries(rate: u32, [bar, p50_bar]: [Option<f64>; 2]) -> [Self; 3] {
         [
             ComparedBenchMetric {
@@ -383,7 +401,10 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
             .unwrap_or_else(std::env::temp_dir)
             .join(name),
         least_free: MIN_FREE_DISK,
-        cache: cache_dir()?,
+        upstream: Upstream {
+            version: args.upstream.clone(),
+            cache: cache_dir()?,
+        },
         warmed: RefCell::default(),
     };
 
@@ -404,7 +425,7 @@ pub(super) fn run(args: &BenchCompareArgs) -> Result<()> {
                     update_summary(file, row, &run, lines)?;
                 }
             }
-            // If one row cannot be measured on this machine, the others still are.
+            // If one row cannot be measured on this machine, continue with the others.
             Err(error) => {
                 eprintln!("row {}: {error:#}", name_of(row));
                 failed.push(name_of(row));
@@ -450,6 +471,7 @@ pub(super) fn for_check<T>(
     let name = format!("bench-check-{}", std::process::id());
     let args = BenchCompareArgs {
         rows: Vec::new(),
+        upstream: String::new(),
         pairs: 1,
         duration: 1.0,
         warmup: 1.0,
@@ -470,7 +492,7 @@ pub(super) fn for_check<T>(
             .join(name),
         args: &args,
         least_free: MIN_FREE_DISK_FOR_CHECK,
-        cache: PathBuf::new(),
+        upstream: Upstream::default(),
         warmed: RefCell::default(),
     };
     fs::create_dir_all(&bench.dir)?;
@@ -556,7 +578,7 @@ impl BenchContext<'_> {
             BrokerImplementation::Baseline | BrokerImplementation::EarlierBuild => "baseline",
             BrokerImplementation::Ours => "ours",
         });
-        servers::start(side, mode, &dir, &self.cache, extra)
+        servers::start(side, mode, &dir, &self.upstream, extra)
     }
 
     /// Starts only our servers, with the broker under another program such as strace.
@@ -568,7 +590,7 @@ impl BenchContext<'_> {
             BrokerImplementation::Ours,
             BenchDeploymentMode::Grpc,
             &dir,
-            &self.cache,
+            &self.upstream,
             extra,
         )
     }
@@ -579,12 +601,13 @@ impl BenchContext<'_> {
             BrokerImplementation::Ours,
             BenchDeploymentMode::Alone,
             dir,
-            &self.cache,
+            &self.upstream,
             extra,
         )
     }
 
-    /// Brokers refuse sends on a disk that is nearly full, which would falsify the result.
+    /// Fails if the disk is nearly full, because brokers would then reject sends and distort the
+    /// result.
     fn check_space(&self) -> Result<()> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         let free = disk.f_bavail as f64 / (disk.f_blocks - disk.f_bfree + disk.f_bavail) as f64;
@@ -598,8 +621,8 @@ impl BenchContext<'_> {
         Ok(())
     }
 
-    /// Runs the same load on both sides in turns. `load` returns the load for a side. A side is
-    /// paused while the other is measured.
+    /// Runs the same load on both sides alternately. `load` returns the load for a side. One side
+    /// is paused while the other is measured.
     pub(super) fn pairs(
         &self,
         label: &str,
@@ -610,7 +633,7 @@ impl BenchContext<'_> {
         self.prepared_pairs(label, [original, ours], &|_| Ok(()), load, measures)
     }
 
-    /// The same. `prepare` is called before each load.
+    /// Like [`Self::pairs`], but calls `prepare` before each run.
     pub(super) fn prepared_pairs(
         &self,
         label: &str,
@@ -621,7 +644,8 @@ impl BenchContext<'_> {
     ) -> Result<Vec<BenchResultRow>> {
         let measure =
             |servers: &BenchCluster, seconds: f64, warmup: f64| -> Result<BenchLoadReport> {
-                // Writes back what the last run left in the page cache, so that this run need not.
+                // Flush the dirty pages of the previous run, so that this run does not pay for
+                // them.
                 rustix::fs::sync();
                 servers.freeze(false)?;
                 prepare(servers)?;
@@ -684,7 +708,8 @@ impl BenchContext<'_> {
             .collect())
     }
 
-    /// Puts load on upstream until it gets no faster. Returns whether it got there, and a summary.
+    /// Puts load on upstream until it stops getting faster. Returns whether that happened within
+    /// the time limit, and a summary.
     pub(super) fn warm(&self, run: impl Fn() -> Result<BenchLoadReport>) -> Result<(bool, String)> {
         let mut costs = Vec::new();
         let mut seconds = 0.0;
@@ -807,7 +832,8 @@ fn describe_pair(a: &BenchLoadReport, b: &BenchLoadReport) -> String {
 }
 
 impl ComparedBenchMetric {
-    /// `upstream_warm` is `None` if our broker is compared with itself.
+    /// Builds the result row of a metric. `upstream_warm` is `None` if our broker is compared with
+    /// itself.
     fn line(
         &self,
         label: &str,
@@ -866,7 +892,7 @@ impl ComparedBenchMetric {
     }
 }
 
-/// Whether the last runs needed as much CPU time as those before them.
+/// Returns whether the CPU time per message has stopped falling over the latest runs.
 fn has_stabilized(costs: &[f64]) -> bool {
     let Some((before, last)) = costs
         .last_chunk::<{ 2 * WARM_RUNS }>()
@@ -923,7 +949,7 @@ mod tests {
     use crate::summary::{CHART, DELIVERY_CHART};
 
     fn page() -> PathBuf {
-        PathBuf::from("../../docs/performance.md")
+        PathBuf::from("../../docs/benchmarks.md")
     }
 
     #[test]
@@ -1007,21 +1033,5 @@ mod tests {
         for ratio in results.ratios(false) {
             assert!(!chart.contains(&format!(">{}<", ratio.load)), "{ratio:?}");
         }
-    }
-
-    #[test]
-    fn the_readme_quotes_ratios_against_a_warm_upstream() {
-        let results = SavedBenchResults::load(&page()).unwrap();
-        let cells = ["send 16x1", "pull of 32, 4x1", "SYNC_MASTER 16x1"].map(|load| {
-            let ratio = results.ratios(true).find(|ratio| ratio.load == load);
-            let ratio = ratio.unwrap_or_else(|| panic!("{load} must not be quoted"));
-            format!(
-                "**{:.1}×** ({:.1}–{:.1})",
-                ratio.median, ratio.low, ratio.high
-            )
-        });
-        let row = cells.join(" | ");
-        let readme = fs::read_to_string(page().with_file_name("../README.md")).unwrap();
-        assert!(readme.contains(&row), "README.md lacks {row}");
     }
 }

@@ -14,14 +14,14 @@ use super::servers::{BenchDeploymentMode, BrokerImplementation};
 
 const BROKERS: usize = 50;
 const TOPICS: usize = 5_000;
-/// Each topic is on so many brokers.
+/// The number of brokers that host each topic.
 const COPIES: usize = 2;
-/// How often a page is opened; the median counts.
+/// How many times each page is loaded. The median time is reported.
 const PAGE_LOADS: usize = 5;
-/// How long browsers show pages while the requests to the brokers are counted.
+/// How long simulated browsers keep pages open while the requests to the brokers are counted.
 const WATCHED: Duration = Duration::from_secs(60);
 
-/// The row `console`.
+/// Measures the row `console`.
 pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let dir = bench.dir.join("ours");
     for broker in 0..BROKERS {

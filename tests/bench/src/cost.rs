@@ -1,4 +1,4 @@
-//! Counts instructions and system calls of messages. Unlike times, these counts are nearly the same
+//! Counts the instructions and system calls per message. Unlike timings, these counts hardly change
 //! on a busy machine, so they can be checked in CI.
 
 use std::cell::Cell;
@@ -30,7 +30,7 @@ pub(crate) struct BenchCostCheckArgs {
     profiles: Option<PathBuf>,
 }
 
-/// What is counted of a message in the broker.
+/// A cost per message that is counted in the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum PerMessageCostMetric {
     /// User instructions of a send.
@@ -45,9 +45,11 @@ pub(super) enum PerMessageCostMetric {
     Waiting,
     /// User instructions of a gRPC send.
     GrpcSend,
-    /// User instructions of a message that is received and acknowledged with gRPC, 32 a call.
+    /// User instructions of a message that is received and acknowledged with gRPC, with 32 messages
+    /// per call.
     GrpcReceive,
-    /// The same with one call for each acknowledgement, as stock clients do.
+    /// User instructions of a message that is received with gRPC and acknowledged by a call of its
+    /// own, as stock clients do.
     GrpcAck,
     /// System calls of a send.
     Calls,
@@ -58,7 +60,7 @@ pub(super) enum PerMessageCostMetric {
 }
 
 impl PerMessageCostMetric {
-    /// The highest value that passes, some per cent above what is measured.
+    /// Returns the highest count that passes. It is a few per cent above the usual measurement.
     fn threshold(self) -> f64 {
         match self {
             Self::Send => 11_000.0,
@@ -70,7 +72,7 @@ impl PerMessageCostMetric {
             Self::GrpcReceive => 23_000.0,
             Self::GrpcAck => 86_000.0,
             Self::Calls => 4.0,
-            // None but for the threads that look around now and then.
+            // No hand-off is expected. The margin allows for threads that wake up periodically.
             Self::HandOffs => 0.02,
             // Whether a second thread is woken for the two pulls depends on the scheduler.
             Self::DeliveryCalls => 11.0,
@@ -126,34 +128,37 @@ impl PerMessageCostMetric {
     }
 }
 
-/// Puts load on the broker; returns how many messages that were.
+/// A function that puts load on the broker and returns the number of messages.
 type BenchWorkloadFn = fn(&BenchCluster) -> Result<u64>;
-/// Creates topics, files and buffers, which must not be counted; returns connections that stay
-/// open.
+/// A function that creates topics, files and buffers beforehand, so that this work is not counted.
+/// It may return a connection that must stay open.
 type BenchSetupFn = fn(&BenchCluster) -> Result<Option<TcpStream>>;
 
 const CONF: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\n";
-/// So little memory for new messages that most pulls read from files.
+/// Settings that leave so little memory for recent messages that most pulls read from files.
 const SMALL_MEMORY: &str =
     "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\ntailRingBytes=1048576\nmaxMessageSize=65536\n";
-/// A round of retention visits every queue, and may or may not fall into a measurement.
+/// Settings that keep retention from running. A retention pass visits every queue, and would fall
+/// into some measurements but not others.
 const NO_RETENTION: &str =
     "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\ncleanResourceInterval=3600000\n";
 const FILTER: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\nenablePropertyFilter=true\n";
-/// Pulls that wait while sends are counted, and how long they would wait.
+/// The number of long polls that are suspended while sends are counted.
 const WAITING: u32 = 10_000;
+/// How long the suspended long polls would wait for a message.
 const WAIT: Duration = Duration::from_secs(3_600);
-/// Other work of the broker, and the number of responses in one write, can only increase a count.
-/// So a count that is too high is measured again.
+/// The number of attempts to measure a count that is too high. Noise, such as other work of the
+/// broker or the number of responses in one write, can only increase a count.
 const TRIES: usize = 3;
-/// Messages to pull: with [`CONF`] all of them are still in the memory of the broker.
+/// The number of messages to pull. With [`CONF`], all of them are still in the broker's memory.
 const TO_PULL: u64 = 8_000;
 const WARM_UP_MESSAGES: u64 = 1_000;
-/// Each measurement has a fixed number of messages, so that the cost of opening its connections is
-/// the same share of a count on a slow machine as on a fast one.
+/// The number of sends in a measurement. It is fixed, so that opening the connections makes up the
+/// same share of a count on a slow machine as on a fast one.
 const MEASURED_SENDS: u64 = 10_000;
 const MEASURED_PULLS: u64 = 100_000;
-/// Fewer than [`TO_PULL`], because a group receives each message only once.
+/// The number of gRPC messages in a measurement. It is lower than [`TO_PULL`], because a group
+/// receives each message only once.
 const MEASURED_GRPC_MESSAGES: u64 = 6_000;
 /// How long a tracer may take to write its result.
 const TRACE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -196,8 +201,9 @@ fn warm_with_pulls(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     load::waiting_pulls(servers.broker, "Waiting", WAITING, WAIT).map(Some)
 }
 
-/// The same queues without pulls. Periodic work on queues costs more for each send the slower the
-/// machine is, so both sides of the comparison must have it.
+/// Creates the same queues as [`warm_with_pulls`], but without the suspended pulls. Periodic work
+/// on queues costs more per send on a slower machine, so both sides of the comparison must include
+/// it.
 fn warm_with_queues(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     drop(warm_with_pulls(servers)?);
     warm(servers)
@@ -207,8 +213,9 @@ fn measured_sends(servers: &BenchCluster) -> Result<u64> {
     sends(servers, 64, MEASURED_SENDS)
 }
 
-/// One send at a time. With many connections, the number of sends that share a write depends on the
-/// scheduler, and changes the count by more than the difference that is to be measured.
+/// Sends one message at a time. With many connections, the number of sends that share a write
+/// depends on the scheduler, and changes the count by more than the difference that is to be
+/// measured.
 fn measured_single_sends(servers: &BenchCluster) -> Result<u64> {
     sends(servers, 1, MEASURED_SENDS)
 }
@@ -224,7 +231,7 @@ fn measured_deliveries(servers: &BenchCluster) -> Result<u64> {
     run_until(&pubsub::workload(servers, None), MEASURED_SENDS)
 }
 
-/// Sends messages to pull, and pulls some so that everything is created.
+/// Sends the messages to be pulled, and pulls some of them so that all lazily created state exists.
 fn fill(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     run_until(&BenchWorkload::sends(servers.broker, 4, 4), TO_PULL)?;
     pulls(BenchWorkload::sends(servers.broker, 4, 1), TO_PULL)?;
@@ -326,8 +333,9 @@ fn instructions(
     Ok(totals / messages as f64)
 }
 
-/// All system calls, and the futex calls, per send. Those of a broker that is idle for the same
-/// time are subtracted, because periodic work costs more for each send the slower the machine is.
+/// Returns the number of system calls and of futex calls per send. The calls of a broker that is
+/// idle for the same duration are subtracted, because periodic work costs more per send on a slower
+/// machine.
 fn traced(
     bench: &BenchContext<'_>,
     before: BenchSetupFn,
@@ -348,8 +356,8 @@ fn traced(
     Ok((per_send(all - all_idle), per_send(futex - futex_idle)))
 }
 
-/// All system calls and the futex calls of a broker from its start to its end, and the messages of
-/// `load`.
+/// Returns the number of system calls and of futex calls over a broker's lifetime, and the number
+/// of messages of `load`.
 fn calls(
     bench: &BenchContext<'_>,
     before: BenchSetupFn,
@@ -391,7 +399,7 @@ fn written<T>(file: &Path, read: impl Fn(&str) -> Option<T>) -> Result<T> {
     }
 }
 
-/// Fails if one of the counts is above its bar in every attempt.
+/// Fails if one of the counts exceeds its threshold in every attempt.
 pub(super) fn check(args: &BenchCostCheckArgs) -> Result<()> {
     tools()?;
     let mut left = match &args.counts[..] {

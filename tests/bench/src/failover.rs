@@ -62,7 +62,7 @@ struct JavaClients {
 
 impl JavaClients {
     fn start(bench: &BenchContext<'_>, servers: &BenchCluster) -> Result<Self> {
-        let mut command = servers.default_clients(&bench.cache)?;
+        let mut command = servers.default_clients(&bench.upstream.cache)?;
         let mut process = command.arg(TOPIC).stdout(Stdio::piped()).spawn()?;
         let output = process.stdout.take().context("the clients' output")?;
         let (sender, lines) = mpsc::channel();
@@ -79,7 +79,8 @@ impl JavaClients {
         })
     }
 
-    /// Waits until each of these has happened after `since`. Returns the time of the last one.
+    /// Waits until each of the `missing` events has happened after `since`. Returns the time of the
+    /// last one.
     fn wait_for(&mut self, mut missing: Vec<ClientEvent>, since: Instant) -> Result<Instant> {
         loop {
             let left = (since + LIMIT).saturating_duration_since(Instant::now());
@@ -115,7 +116,8 @@ impl Drop for JavaClients {
     }
 }
 
-/// The first time after `now` that is a whole number of route polls behind `first`.
+/// Returns the first time from `now` on that is a whole number of route poll intervals after
+/// `first`.
 fn next_time(first: Instant, now: Instant) -> Instant {
     let mut time = first;
     while time < now {
@@ -124,18 +126,18 @@ fn next_time(first: Instant, now: Instant) -> Instant {
     time
 }
 
-/// What the clients noticed of one change of the master.
+/// The interruptions that the clients observed during one change of the master.
 #[derive(Debug, PartialEq)]
 struct ClientGaps {
     /// The longest time without an acknowledged send, in seconds.
     producer: f64,
-    /// The longest time without a message of one of the queues, in seconds.
+    /// The longest time for which any one queue delivered no message, in seconds.
     consumer: f64,
     failed_sends: usize,
 }
 
 impl ClientGaps {
-    /// Of the gaps that end after `since`.
+    /// Computes the longest gaps in `history`, considering only gaps that end after `since`.
     fn of(history: &[(Instant, ClientEvent)], since: Instant) -> Self {
         let times = |kind: ClientEvent| {
             let of_kind = history.iter().filter(move |(_, event)| *event == kind);
@@ -167,7 +169,7 @@ struct FailoverResult {
     failed_sends: f64,
 }
 
-/// Sends this signal to one master after the other, and starts each again.
+/// Repeatedly sends this signal to the current master, and restarts it each time.
 fn change_masters(
     bench: &BenchContext<'_>,
     side: BrokerImplementation,
@@ -184,7 +186,8 @@ fn change_masters(
     let mut all = Vec::new();
 
     for n in 0..count {
-        // The gap may depend on the time until the next poll, so events are spread evenly.
+        // The gap may depend on the time until the next route poll, so spread the events evenly
+        // over the poll interval.
         let phase = ROUTE_POLL_INTERVAL * (2 * n + 1) / (2 * count);
         let now = Instant::now();
         thread::sleep(next_time(started + phase, now) - now);
@@ -215,7 +218,7 @@ fn change_masters(
     })
 }
 
-/// The lines about `kill -9`, with Apache's figures if there are any.
+/// Returns the result rows about `kill -9`, with Apache's figures if there are any.
 fn kill_rows(
     events: usize,
     ours: &FailoverResult,

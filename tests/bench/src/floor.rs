@@ -1,8 +1,9 @@
-//! The least that any broker has to do for the row `pubsub`: one thread, one `pwrite` for each turn
-//! of its event loop, and one write for each connection. It has no index, checksums, consumer offsets
-//! or retention, and trusts its clients. What it costs is mostly the kernel's wake-ups.
+//! The "floor": a minimal server that does only what any broker must do for the row `pubsub`. It
+//! has one thread, and makes one `pwrite` per iteration of its event loop and one write per
+//! connection. It has no index, checksums, consumer offsets or retention, and trusts its clients.
+//! Its cost is mostly the kernel's wake-ups.
 //!
-//! With replicas, a message counts when the first of them has written it, too.
+//! With replicas, a message is acknowledged once the first replica has written it too.
 
 mod grpc;
 
@@ -18,10 +19,12 @@ use clap::{Args, ValueEnum};
 use protocol::request_code::{PULL_MESSAGE, SEND_MESSAGE_V2};
 use rustix::event::epoll::{self, EventData, EventFlags};
 
-/// Bytes of a record before its body, and behind it for topic and properties.
+/// The number of bytes in a record before its body. [`RECORD_TAIL`] more bytes follow the body, for
+/// the topic and the properties.
 const RECORD_HEAD: usize = 88;
 const RECORD_TAIL: usize = 120;
-/// The records that a queue keeps in memory. A consumer that is further behind misses the others.
+/// The number of records that a queue keeps in memory. A consumer that lags further misses
+/// messages.
 const KEPT_RECORDS: usize = 64;
 const READ_BUFFER: usize = 1 << 20;
 const MAX_EVENTS: usize = 64;
@@ -47,7 +50,7 @@ enum FloorRole {
     Replica,
 }
 
-/// A message that is appended and not answered yet.
+/// A message that has been appended but not yet acknowledged.
 struct FloorSend {
     end_offset: u64,
     connection: usize,
@@ -82,7 +85,7 @@ struct FloorBroker {
     unflushed: Vec<usize>,
 }
 
-/// Serves until the process is ended.
+/// Serves until the process is killed.
 pub(crate) fn run(args: &FloorArgs) -> Result<()> {
     let log = File::create(&args.log)?;
     match args.role {
@@ -92,7 +95,7 @@ pub(crate) fn run(args: &FloorArgs) -> Result<()> {
     }
 }
 
-/// Writes what it gets, and reports the end of its log.
+/// Runs a replica, which appends the bytes that it receives and reports the end offset of its log.
 fn run_replica(listener: &TcpListener, log: &File) -> Result<()> {
     let mut input = vec![0; READ_BUFFER];
     let mut end = 0;
@@ -170,7 +173,7 @@ fn run_master(listener: &TcpListener, log: &File, replicas: &[SocketAddr]) -> Re
 
         for id in broker.unflushed.drain(..) {
             let connection = &mut broker.connections[id];
-            // The next read tells that the peer is gone.
+            // Ignore a write error: the next read detects that the peer is gone.
             let _ = connection.socket.write_all(&connection.output);
             connection.output.clear();
         }
@@ -283,13 +286,15 @@ impl FloorQueue {
     }
 }
 
-/// The bytes that a length field announces, and those behind them.
+/// Splits a length-prefixed field off the front of `bytes`. Returns its content and the remaining
+/// bytes.
 fn split_counted(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_be_bytes(*length) as usize)
 }
 
-/// The number or string behind a quoted key; empty if there is none.
+/// Returns the number or string that follows a quoted key in a JSON header, or an empty string if
+/// there is none.
 fn value<'a>(header: &'a str, key: &str) -> &'a str {
     let rest = header.split_once(key).map_or("", |(_, rest)| rest);
     let rest = rest.trim_start_matches([':', '"']);

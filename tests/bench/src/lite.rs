@@ -26,12 +26,13 @@ const PARENT: &str = "Sessions";
 const GROUP: &str = "bench";
 const MANY_TOPICS: u64 = 1_000_000;
 const CONSUMED_TOPICS: u64 = 100_000;
-/// Messages of a measured round. Upstream needs up to a millisecond for each.
+/// The number of messages in a measured round. Upstream needs up to a millisecond for each.
 const ROUND_MESSAGES: u64 = 20_000;
 const CLIENTS: u64 = 1_000;
-/// The name of a lite topic is this and six digits.
+/// The prefix of the lite topics' names. Six digits follow it.
 const NAME_PREFIX: &str = "session-";
-/// The same for the load generator, which then uses [`CONSUMED_TOPICS`] names.
+/// The pattern of the lite topics' names for the load generator. It yields [`CONSUMED_TOPICS`]
+/// names.
 const NAME_PATTERN: &str = "session-0#####";
 const BODY: &[u8] = &[b'x'; 100];
 const SENDS_IN_FLIGHT: usize = 256;
@@ -40,7 +41,8 @@ const INVISIBLE_MS: u64 = 600_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A round ends when no message has been delivered for this time.
 const QUIET_TIME: Duration = Duration::from_secs(20);
-/// With files, upstream needs a memory mapping for each lite topic, and Linux allows 65,530.
+/// Upstream's settings. They select RocksDB, because with files upstream needs a memory mapping for
+/// each lite topic, and Linux allows only 65,530.
 const UPSTREAM: &str = "enableLmq=true\nenableMultiDispatch=true\nstoreType=defaultRocksDB\nwaitTimeMillsInSendQueue=60000\n";
 const SUBSCRIPTIONS: &str = "maxLiteSubscriptionCount=200000\n";
 
@@ -68,7 +70,7 @@ impl LiteClient {
         }
     }
 
-    /// Fails unless the response has one of these codes.
+    /// Sends a request, and fails unless the response has one of these codes.
     async fn call(&self, request: RemotingCommand, codes: &[i32]) -> Result<RemotingCommand> {
         let code = request.code;
         let response = self.client.invoke(&self.broker, request, TIMEOUT).await;
@@ -148,7 +150,7 @@ impl LiteClient {
             .map(drop)
     }
 
-    /// Pops and acknowledges messages until it fails.
+    /// Pops and acknowledges messages until an error occurs.
     async fn consume(self, client: u64, delivered: Arc<AtomicU64>) -> Result<()> {
         for attempt in 0_u64.. {
             let now = jiff::Timestamp::now().as_millisecond();
@@ -163,7 +165,7 @@ impl LiteClient {
                 .with_ext("attemptId", format!("{client}-{attempt}"));
 
             let codes = [response_code::SUCCESS, response_code::POLLING_TIMEOUT];
-            // Like a stock client, it asks again if a pop gets no response.
+            // Retry a pop that gets no response, as a stock client does.
             let popped = tokio::time::timeout(2 * POLL_TIME, self.call(pop, &codes)).await;
             let Some(popped) = popped.ok().transpose()? else {
                 continue;
@@ -192,7 +194,7 @@ impl LiteClient {
     }
 }
 
-/// Number of files and directories.
+/// Counts the files and directories under `dir`.
 fn count_files(dir: &Path) -> Result<u64> {
     let mut count = 0;
     for entry in fs::read_dir(dir)? {
@@ -205,7 +207,7 @@ fn count_files(dir: &Path) -> Result<u64> {
     Ok(count)
 }
 
-/// The row `lite-topics`.
+/// Measures the row `lite-topics`.
 pub(super) fn many(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let runtime = runtime()?;
     let side = BrokerImplementation::Ours;
@@ -241,9 +243,9 @@ pub(super) fn many(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     ])
 }
 
-/// Warms up with a backlog of one message in each lite topic. Then sends `rounds` times to a part
-/// of them, while their consumers wait. Returns the median CPU time of such a message in µs, from
-/// its send to its acknowledgement, and the anonymous memory in MiB.
+/// Warms up with a backlog of one message in each lite topic. Then, in each of `rounds` rounds,
+/// sends to some of the lite topics while their consumers wait. Returns the median CPU time per
+/// message in µs, from send to acknowledgement, and the anonymous memory in MiB.
 async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
     let producer = LiteClient::new(servers);
     let pid = servers.broker_pid();
@@ -301,7 +303,7 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
     Ok((median(costs.into_iter()), memory))
 }
 
-/// The row `lite-consumers`.
+/// Measures the row `lite-consumers`.
 pub(super) fn consumers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let measure = |side, extra: &str| {
         let extra = format!("{ASYNC}{SUBSCRIPTIONS}{extra}");
@@ -323,7 +325,7 @@ pub(super) fn consumers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>>
     ])
 }
 
-/// The row `lite-sends`.
+/// Measures the row `lite-sends`.
 pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     const BAR: f64 = 0.8;
     let ours = bench.start(BrokerImplementation::Ours, BenchDeploymentMode::Lite, ASYNC)?;

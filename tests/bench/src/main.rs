@@ -1,8 +1,8 @@
 //! A tool for work on this repository. It compares our broker with Apache RocketMQ under the same
 //! load, and counts what a message costs.
 //!
-//! The speed of machines changes, so times are never part of a test. Only the median of ratios of
-//! runs that directly follow each other is worth quoting.
+//! Machines vary in speed, so timings are never part of a test. Only the median of the ratios
+//! between back-to-back runs is worth quoting.
 
 #[cfg(target_os = "linux")]
 mod compare;
@@ -35,7 +35,8 @@ fn main() -> std::process::ExitCode {
     };
     match done {
         Ok(()) => std::process::ExitCode::SUCCESS,
-        // One line is enough: the backtrace that `main` would print hides the cause in a log.
+        // Print a single line, because the backtrace that `main` would print buries the cause in a
+        // log.
         Err(error) => {
             eprintln!("bench: {error:#}");
             std::process::ExitCode::FAILURE
@@ -55,13 +56,13 @@ fn main() {
 #[derive(clap::Parser, Debug)]
 #[command(name = "bench", max_term_width = 120)]
 enum Cli {
-    /// Compare our broker with Apache 4.9.7 under the same load, and print the medians of the
+    /// Compare our broker with Apache RocketMQ under the same load, and print the medians of the
     /// paired ratios. Needs JDK 17 and Maven.
     Compare(compare::BenchCompareArgs),
-    /// Count the instructions, system calls and thread switches of a message, and fail if they are
-    /// above their bars. Needs valgrind and strace.
+    /// Count the instructions, system calls and thread switches per message, and fail if they
+    /// exceed their thresholds. Needs valgrind and strace.
     Check(cost::BenchCostCheckArgs),
-    /// The server with which the rows of floors compare ours.
+    /// Run the minimal server with which the `floor` rows compare our broker.
     #[command(hide = true)]
     Floor(floor::FloorArgs),
 }

@@ -25,17 +25,19 @@ pub(super) const REPLICATED: [(&str, BenchDeploymentMode); 2] = [
         BenchDeploymentMode::Controller { sync: true },
     ),
 ];
-/// Sends a second.
+/// The offered rates, in sends a second.
 const RATES: [u32; 2] = [3_000, 10_000];
 const CHART_RATES: [u32; 4] = [1_000, 3_000, 6_000, 10_000];
-/// With gRPC the generator needs most of a core for the higher one.
+/// The offered rates for gRPC, in sends a second. At the higher rate, the load generator needs most
+/// of a core.
 const GRPC_RATES: [u32; 2] = [1_000, 3_000];
-/// With replicas we may need 0.7 times the CPU time of the earlier build.
+/// The target with replicas: our broker may use at most 0.7 times the CPU time of the earlier
+/// build.
 const LEAST_RATIO_WITH_REPLICAS: f64 = 1.0 / 0.7;
-/// We may need a quarter more than the floor.
+/// The target against the floor server: our broker may cost at most a quarter more.
 const LEAST_RATIO_TO_FLOOR: f64 = 1.0 / 1.25;
 
-/// Without a rate, one message is on its way at a time.
+/// Returns the load of the `pubsub` rows. Without a `rate`, one message is in flight at a time.
 pub(super) fn workload(servers: &BenchCluster, rate: Option<u32>) -> BenchWorkload {
     BenchWorkload {
         subscribers: Some(SUBSCRIBERS),
@@ -70,7 +72,8 @@ fn start(
     Ok(servers)
 }
 
-/// `bars`: for the CPU time, and for the median time until delivery.
+/// Compares our broker with `other`. `bars` holds the targets for the CPU time and for the median
+/// delivery latency.
 fn compare(
     bench: &BenchContext<'_>,
     (other, mode): (&BenchCluster, BenchDeploymentMode),

@@ -23,7 +23,7 @@ use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementati
 
 pub(super) const ASYNC: &str = "flushDiskType=ASYNC_FLUSH\n";
 pub(super) const SYNC: &str = "flushDiskType=SYNC_FLUSH\n";
-/// Number of starts of which the median is printed.
+/// The number of starts that are measured. The median is printed.
 const STARTS: usize = 5;
 pub(super) const MIB: f64 = 1048576.0;
 
@@ -73,7 +73,8 @@ pub(super) fn send(
     Ok(lines)
 }
 
-/// The row `tail-latency`. The rate that upstream sustains is that of its closed loop 64x1.
+/// The row `tail-latency`. Upstream's sustained rate is the one that it reaches in a closed loop on
+/// 64 connections (64x1).
 pub(super) fn tail_latency(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let start = |side| bench.start(side, BenchDeploymentMode::Alone, ASYNC);
     let original = start(BrokerImplementation::Original)?;
@@ -172,8 +173,8 @@ pub(super) fn sync_flush(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>
 }
 
 pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
-    /// These messages fit into our tail ring and into upstream's page cache: more than 20 MiB of
-    /// the log.
+    /// The number of messages. They take more than 20 MiB of the log, and still fit into our tail
+    /// ring and into upstream's page cache.
     const MESSAGES: u64 = 16_000;
     let original = bench.start(
         BrokerImplementation::Original,
@@ -204,7 +205,7 @@ pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
 /// [`filtered`].
 pub(super) const THREE_TERMS: &str = "color = 'red' AND size > 3 AND number = 7";
 
-/// One in a thousand of these messages matches [`THREE_TERMS`].
+/// Changes a load so that one in a thousand of its messages matches [`THREE_TERMS`].
 pub(super) fn filtered(load: BenchWorkload) -> BenchWorkload {
     BenchWorkload {
         kind: BenchWorkloadKind::Send { body_size: 100 },
@@ -214,7 +215,7 @@ pub(super) fn filtered(load: BenchWorkload) -> BenchWorkload {
     }
 }
 
-/// A consumer that gets the matching messages.
+/// Turns a load into a consumer that receives only the messages that match [`THREE_TERMS`].
 pub(super) fn filtering(load: BenchWorkload) -> BenchWorkload {
     BenchWorkload {
         kind: BenchWorkloadKind::Pull { count: 32 },
@@ -251,7 +252,7 @@ pub(super) fn filter(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     )
 }
 
-/// The row `timers`: many delayed messages that wait, and many that are due at once.
+/// The row `timers`: many pending delayed messages, and many that become due at the same time.
 pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     const PENDING: u64 = 1_000_000;
     const AT_ONCE: u64 = 100_000;
@@ -267,7 +268,8 @@ pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             kind: BenchWorkloadKind::Send { body_size: 100 },
             ..sends(&ours, 16, 32)
         };
-        // The memory of plain messages is used in both cases.
+        // Send plain messages first, so that the baseline includes the memory that any message
+        // needs.
         run_until(&load, PENDING)?;
         let (before, _) = process::memory(ours.broker_pid())?;
         let delayed = BenchWorkload {
@@ -301,7 +303,7 @@ pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         ASYNC,
     )?;
 
-    // Long enough for a slow machine to accept all of them.
+    // This delay is long enough for a slow machine to accept all messages before they are due.
     let due = SystemTime::now() + Duration::from_secs(20);
     let due_ms = due.duration_since(SystemTime::UNIX_EPOCH)?.as_millis();
     let load = BenchWorkload {
@@ -322,7 +324,7 @@ pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     Ok(lines)
 }
 
-/// Waits until the topic has so many messages.
+/// Waits until this many messages are readable in the topic.
 fn readable(servers: &BenchCluster, topic: &str, messages: u64) -> Result<Duration> {
     const LONGEST: Duration = Duration::from_secs(60);
     let began = Instant::now();
@@ -346,10 +348,10 @@ fn readable(servers: &BenchCluster, topic: &str, messages: u64) -> Result<Durati
     })
 }
 
-/// The topic of the rows for clients of 5.x.
+/// The topic of the rows that measure 5.x clients.
 const POPPED: &str = "Popped";
-/// By default upstream refuses requests that waited 200 ms for a thread, which happens on a busy
-/// machine.
+/// Settings that let requests wait longer for a thread. By default upstream rejects a request after
+/// 200 ms, which happens on a busy machine.
 const LONG_QUEUE_WAIT_CONF: &str = "flushDiskType=ASYNC_FLUSH\nwaitTimeMillsInSendQueue=10000\n";
 
 /// The row `grpc`.
@@ -491,7 +493,7 @@ pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     };
     run_until(&load, POPS + POPS / 10)?;
 
-    // The memory of plain messages is used in both cases.
+    // Measure after the plain messages were sent, so that the baseline includes their memory.
     let (before, _) = process::memory(ours.broker_pid())?;
     let load = BenchWorkload {
         kind: BenchWorkloadKind::Pop {
@@ -745,8 +747,8 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     Ok(lines)
 }
 
-/// Seconds from a change of the accounts until the broker serves a new one, and the CPU time that
-/// it needs meanwhile.
+/// Returns the seconds from a change of the accounts until the broker accepts a new account, and
+/// the CPU time that it uses meanwhile.
 fn measure_acl_reload(
     servers: &BenchCluster,
     user: &str,
@@ -974,7 +976,7 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     ])
 }
 
-/// The additional time of every fdatasync.
+/// The delay that is added to every fdatasync.
 const STALL: Duration = Duration::from_millis(200);
 
 pub(super) fn stall(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
@@ -1171,7 +1173,7 @@ pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     Ok(lines)
 }
 
-/// Runs a load until it has counted at least so many messages, and returns their number.
+/// Runs a load until it has handled at least `messages` messages, and returns the actual number.
 pub(super) fn run_until(load: &BenchWorkload, messages: u64) -> Result<u64> {
     const TIMEOUT: Duration = Duration::from_secs(120);
     const TIMEOUT_PER_MESSAGE: Duration = Duration::from_millis(1);
@@ -1267,7 +1269,7 @@ fn with_admin<T>(
     with_admin_as(servers, "", "", ask)
 }
 
-/// The same with requests that a user has signed; without a name nobody has.
+/// Like [`with_admin`], but signs the requests as `user`. If `user` is empty, they are not signed.
 fn with_admin_as<T>(
     servers: &BenchCluster,
     user: &str,

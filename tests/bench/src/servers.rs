@@ -19,18 +19,20 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// As in a pod. A former master forwards for up to half a minute before it ends.
+/// How long a server may take to shut down, as in a pod. A former master forwards requests for up
+/// to half a minute before it exits.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The poms with upstream's servers. They are part of the program, so that the command also works
-/// outside a checkout.
+/// The POM that lists upstream's servers. The POMs are embedded in the program, so that the command
+/// also works outside a checkout.
 const POM: &str = include_str!("../java/pom.xml");
 const PROXY_POM: &str = include_str!("../java/proxy.xml");
 const DEFAULT_CLIENTS: &str = include_str!("../java/DefaultClients.java");
-/// The version in [`POM`], and the one that is compared in controller mode.
-const VERSION: &str = "4.9.7";
-const CONTROLLER_VERSION: &str = "5.5.0";
-/// Limit for an election, and for the return of all members after it.
+/// The version of Apache RocketMQ in [`POM`].
+pub(super) const VERSION_4: &str = "4.9.7";
+/// The version of Apache RocketMQ for the features that 4.9 lacks, such as controller mode.
+pub(super) const VERSION_5: &str = "5.5.0";
+/// The timeout for an election, and for all members to rejoin after it.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(180);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Distance between the ports of two name servers of one side.
@@ -46,25 +48,33 @@ const GROUP_PORT: u16 = 30;
 /// Upstream's main classes.
 const NAME_SERVER_CLASS: &str = "org.apache.rocketmq.namesrv.NamesrvStartup";
 const BROKER_CLASS: &str = "org.apache.rocketmq.broker.BrokerStartup";
-/// The encryption that Netty 4.1.65 of upstream 4.9.7 can use instead of Java's.
+/// The OpenSSL binding that Netty 4.1.65 in upstream 4.9.7 can use instead of Java's TLS.
 const OPENSSL: &str = "io.netty:netty-tcnative-boringssl-static:2.0.39.Final";
-/// The settings of TLS in a broker's directory.
+/// The file with the TLS settings in a broker's directory.
 const TLS_FILE: &str = "tls.properties";
 /// Distance from a broker's port to its port for HTTP.
 const HTTP_PORT: u16 = 2;
 /// Distance from the name server's port to that of the console.
 const CONSOLE_PORT: u16 = 4;
-/// Distance from a broker's port to its port for gRPC, and to another one that only upstream's
-/// proxy needs.
+/// Distance from a broker's port to its gRPC port. Upstream's proxy also needs [`PROXY_PORT`].
 const GRPC_PORT: u16 = 40;
 const PROXY_PORT: u16 = 41;
+
+/// The Apache RocketMQ servers that a run compares ours with.
+#[derive(Debug, Default)]
+pub(super) struct Upstream {
+    /// The version for the scenarios that do not require [`VERSION_5`].
+    pub(super) version: String,
+    /// The directory into which their jars are downloaded.
+    pub(super) cache: PathBuf,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BrokerImplementation {
     Original,
-    /// Ours in another mode, for a comparison with itself.
+    /// Our broker in another mode, for a comparison with itself.
     Baseline,
-    /// Another build of ours, from ROCKETCLUSTER_EARLIER_BIN.
+    /// Another build of our broker, from ROCKETCLUSTER_EARLIER_BIN.
     EarlierBuild,
     Ours,
 }
@@ -91,7 +101,7 @@ pub(super) enum BenchDeploymentMode {
     Tls,
     /// One broker. Upstream is version 5.5.0, the first with lite topics.
     Lite,
-    /// So many masters with names of their own (ours only).
+    /// This many masters, each with its own broker name. Only our side supports it.
     Masters(usize),
     /// A master with one slave. With `sync`, sends wait for the slave.
     Slave {
@@ -137,7 +147,7 @@ impl BenchDeploymentMode {
 pub(super) struct BenchCluster {
     name_servers: Vec<Child>,
     brokers: Vec<Child>,
-    /// What has started each broker.
+    /// The command that started each broker.
     commands: Vec<Command>,
     mode: BenchDeploymentMode,
     dir: PathBuf,
@@ -145,8 +155,8 @@ pub(super) struct BenchCluster {
     /// The broker that accepts sends.
     pub(super) broker: SocketAddr,
     at: usize,
-    /// Start time of the last broker: from its process to its registration (ours) or to its open
-    /// port (upstream).
+    /// How long the last broker took to start: from the launch of its process to its registration
+    /// (ours) or to its open port (upstream).
     pub(super) started_in: Duration,
 }
 
@@ -198,7 +208,8 @@ impl BenchCluster {
         self.brokers[self.at].id()
     }
 
-    /// Process ids of all brokers. If messages are copied, their cost is the sum of all.
+    /// Process ids of all brokers. With replication, the cost of a message is the sum over all of
+    /// them.
     pub(super) fn broker_pids(&self) -> Vec<u32> {
         self.brokers.iter().map(Child::id).collect()
     }
@@ -222,7 +233,8 @@ impl BenchCluster {
         Ok(ConsoleProcess { process, port })
     }
 
-    /// Requests that all brokers have got, besides those that move messages.
+    /// Returns the number of requests that all brokers have received, except those that transfer
+    /// messages.
     pub(super) fn requests(&self) -> Result<u64> {
         let mut sum = 0;
         for broker in self.brokers() {
@@ -242,9 +254,9 @@ impl BenchCluster {
         self.dir.join(format!("b{}", self.at)).join("store")
     }
 
-    /// Pauses or continues all processes, so that the side that is not measured uses no CPU but
-    /// stays warm. In controller mode and in our dledger group they keep running, because a pause
-    /// would cause an election.
+    /// Pauses or resumes all processes, so that the side that is not being measured uses no CPU but
+    /// stays warm. In controller mode and in our dledger group the processes keep running, because
+    /// a pause would cause an election.
     pub(super) fn freeze(&self, frozen: bool) -> Result<()> {
         let is_ours = self.side != BrokerImplementation::Original;
         if self.mode.has_controller() || is_ours && self.mode == BenchDeploymentMode::Dledger {
@@ -302,9 +314,9 @@ impl BenchCluster {
         Ok(())
     }
 
-    /// Waits until a master of at least this epoch or term has all other members in sync, and makes
-    /// it the broker that accepts sends. Returns its epoch. Sends cannot find it, because the other
-    /// members of our groups forward them.
+    /// Waits until a master of at least this epoch or term has all other members in sync, and
+    /// records it as the broker that accepts sends. Returns its epoch. Trial sends cannot identify
+    /// the master, because the other members of our groups forward them.
     pub(super) fn wait_for_election(&mut self, least_epoch: u64) -> Result<u64> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -329,7 +341,7 @@ impl BenchCluster {
         Ok(epoch)
     }
 
-    /// Number and epoch of the master, if all members are in sync.
+    /// Returns the index and epoch of the master in controller mode, if all members are in sync.
     async fn complete_controller_master(&self, admin: &AdminClient) -> Option<(usize, u64)> {
         for controller in self.mode.name_servers(self.side, CONTROLLER_PORT) {
             let request = RemotingCommand::request(request_code::CONTROLLER_GET_REPLICA_INFO)
@@ -348,7 +360,7 @@ impl BenchCluster {
         None
     }
 
-    /// The same for our dledger group.
+    /// Returns the index and term of the leader of our dledger group, if all members are in sync.
     async fn complete_dledger_leader(&self, admin: &AdminClient) -> Option<(usize, u64)> {
         for (at, broker) in self.brokers().iter().enumerate() {
             if let Ok(status) = admin.dledger_status(&broker.to_string()).await
@@ -363,11 +375,11 @@ impl BenchCluster {
     }
 
     /// The command for `java/DefaultClients.java` with these name servers, and with the client
-    /// library of [`CONTROLLER_VERSION`].
+    /// library of [`VERSION_5`].
     pub(super) fn default_clients(&self, cache: &Path) -> Result<Command> {
         let source = self.dir.join("DefaultClients.java");
         fs::write(&source, DEFAULT_CLIENTS)?;
-        let jars = controller_jars(cache)?;
+        let jars = server_jars(cache, VERSION_5)?;
         let home = self.dir.join("clients");
         let mut command = java(&jars, &home, "256m", None, &source.to_string_lossy())?;
         command.arg(self.mode.name_servers(self.side, 0).join(";"));
@@ -561,8 +573,8 @@ fn rocketcluster_command(name: &str) -> Result<Command> {
     Ok(Command::new(program))
 }
 
-/// Whether the broker has registered, and not only opened its port: upstream's launcher prints this
-/// line, too.
+/// Returns whether our broker has registered, and not only opened its port. The line `boot success`
+/// alone does not prove that, so its readiness is checked too.
 fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
     fs::read_to_string(log)
         .unwrap_or_default()
@@ -577,10 +589,10 @@ pub(super) fn start(
     side: BrokerImplementation,
     mode: BenchDeploymentMode,
     dir: &Path,
-    cache: &Path,
+    upstream: &Upstream,
     extra: &str,
 ) -> Result<BenchCluster> {
-    start_under(&[], side, mode, dir, cache, extra)
+    start_under(&[], side, mode, dir, upstream, extra)
 }
 
 pub(super) fn start_under(
@@ -588,10 +600,11 @@ pub(super) fn start_under(
     side: BrokerImplementation,
     mode: BenchDeploymentMode,
     dir: &Path,
-    cache: &Path,
+    upstream: &Upstream,
     extra: &str,
 ) -> Result<BenchCluster> {
     let (first, name_server_port) = side.ports();
+    let cache = &upstream.cache;
     let jars = match side {
         BrokerImplementation::Original if mode == BenchDeploymentMode::Grpc => {
             upstream_jars(&cache.join("original-proxy-5.5.0"), PROXY_POM)?
@@ -599,11 +612,9 @@ pub(super) fn start_under(
         BrokerImplementation::Original
             if mode.has_controller() || mode == BenchDeploymentMode::Lite =>
         {
-            controller_jars(cache)?
+            server_jars(cache, VERSION_5)?
         }
-        BrokerImplementation::Original => {
-            upstream_jars(&cache.join(format!("original-{VERSION}")), POM)?
-        }
+        BrokerImplementation::Original => server_jars(cache, &upstream.version)?,
         _ => PathBuf::new(),
     };
     let dir_of = |what: &str| -> Result<PathBuf> {
@@ -621,7 +632,7 @@ pub(super) fn start_under(
         _ => rocketcluster_command(name),
     };
 
-    // From here on, an error ends the processes that were started.
+    // From here on, an error drops `servers`, which stops the processes that were started.
     let mut servers = BenchCluster {
         name_servers: Vec::new(),
         brokers: Vec::new(),
@@ -683,7 +694,7 @@ pub(super) fn start_under(
                 listens(([127, 0, 0, 1], port).into())
                     && listens(([127, 0, 0, 1], port + GRPC_PORT).into())
             }
-            // A member alone is never elected, so only its port is checked.
+            // A single member cannot be elected, so only check that its port is open.
             (BrokerImplementation::Original, _)
             | (_, BenchDeploymentMode::Dledger | BenchDeploymentMode::Controller { .. }) => {
                 listens(([127, 0, 0, 1], port).into())
@@ -722,7 +733,7 @@ fn start_with(command: &mut Command, log: &Path, up: &dyn Fn(&Path) -> bool) -> 
 }
 
 impl BenchCluster {
-    /// Waits until one of the brokers accepts sends, answers all with success, and has its copies
+    /// Waits until one of the brokers accepts sends, acknowledges all of them, and has its replicas
     /// in sync.
     fn find_master(&mut self, mode: BenchDeploymentMode) -> Result<()> {
         let first = self.side.ports().0;
@@ -808,7 +819,7 @@ fn is_ok(response: &[u8]) -> bool {
 fn http_get(port: u16, path: &str) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
-    // A response to HTTP/1.0 is not cut into chunks, and ends with the connection.
+    // Use HTTP/1.0, so that the response is not chunked and ends with the connection.
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response)?;
@@ -864,9 +875,9 @@ fn upstream_jars(jars: &Path, pom: &str) -> Result<PathBuf> {
     Ok(jars)
 }
 
-fn controller_jars(cache: &Path) -> Result<PathBuf> {
-    let jars = cache.join(format!("original-{CONTROLLER_VERSION}"));
-    upstream_jars(&jars, &POM.replace(VERSION, CONTROLLER_VERSION))
+fn server_jars(cache: &Path, version: &str) -> Result<PathBuf> {
+    let jars = cache.join(format!("original-{version}"));
+    upstream_jars(&jars, &POM.replace(VERSION_4, version))
 }
 
 fn maven(command: &mut Command) -> Result<()> {
@@ -904,7 +915,7 @@ fn proxy(jars: &Path, home: &Path, heap: &str, port: u16, name_server: u16) -> R
     Ok(command)
 }
 
-/// Writes a certificate, and the settings that name it, into a broker's directory.
+/// Writes a certificate, and the settings that refer to it, into a broker's directory.
 fn write_certificate(home: &Path) -> Result<()> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let certificate = home.join("tls.crt");
@@ -945,8 +956,8 @@ fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// The command for a server of upstream with this heap size, which stores its data in `dir`. `more`
-/// is another directory with jars.
+/// Returns the command for an upstream server with this heap size, which stores its data in `dir`.
+/// `more` is an additional directory with jars.
 fn java(
     jars: &Path,
     dir: &Path,

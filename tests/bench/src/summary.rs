@@ -1,5 +1,5 @@
-//! The summary and the charts at the top of `docs/performance.md`. They are generated from
-//! `performance.json` beside it, so their form can change without a new measurement.
+//! The summary and the charts at the top of `docs/benchmarks.md`. They are generated from
+//! `benchmarks.json` beside it, so their form can change without a new measurement.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

@@ -11,7 +11,7 @@ const ACCESS_KEY: &str = "administrator";
 const SECRET_KEY: &str = "a-long-secret";
 const PLAIN_ACL_SCENARIOS: &str = "sync,async,oneway,batch,tags,ordered";
 
-/// The commands for accounts, which only 4.9 has, and patterns for their output.
+/// The mqadmin commands for accounts, which only 4.9 has, with patterns for their output.
 const ACCOUNT_COMMANDS: &[(&str, &str)] = &[
     (
         "updateAclConfig -a newcomer -s secret-of-it -i PUB -t own=SUB",
@@ -78,7 +78,7 @@ const USER_COMMANDS: &[(&str, &str)] = &[
     ),
 ];
 
-/// The broker refuses connections without TLS.
+/// Tests `plain_acl.yml` with a broker that rejects connections without TLS.
 pub(crate) fn plain_acl_with_tls(cx: &TestContext, version: &str) {
     let cluster = plain_acl_cluster(cx, "enforcing");
     let tls = ["-Dtls.enable=true"];
@@ -96,7 +96,7 @@ pub(crate) fn plain_acl_with_tls(cx: &TestContext, version: &str) {
     }
 }
 
-/// The Go client 2.1.2 has no TLS.
+/// Tests `plain_acl.yml` without TLS, which the Go client 2.1.2 does not support.
 pub(crate) fn plain_acl_with_go(cx: &TestContext) {
     cx.run_client(
         plain_acl_cluster(cx, "permissive")

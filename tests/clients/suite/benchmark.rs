@@ -11,14 +11,14 @@ use crate::programs;
 use crate::sandbox::Process;
 
 const QUEUES: i32 = 8;
-/// A program fails if it has not worked after this many reports.
+/// A benchmark program fails if it has made no clean progress after this many reports.
 const MAX_REPORTS: usize = 30;
 
 struct Benchmark {
     class: &'static str,
-    /// Matches a report in which messages have moved.
+    /// Matches a report that shows a throughput above zero.
     progress_pattern: &'static str,
-    /// Matches the names of the counters of failures.
+    /// Matches the names of the failure counters.
     failure_pattern: &'static str,
 }
 
@@ -57,8 +57,8 @@ pub(crate) fn run(cx: &TestContext, version: &str) {
     CONSUMER.assert_works(cx, &mut consumer);
     drop((producer, consumer));
 
-    // One in ten transactions is decided when the broker checks it. The broker must check no other
-    // one, and none twice.
+    // One in ten transactions stays open until the broker checks it. The broker must not check any
+    // other transaction, nor any transaction twice.
     let mut producer = start(TRANSACTION_PRODUCER, "-w 4 -i 5 -s 1024 -su 0.1 -cu 0.1");
     TRANSACTION_PRODUCER.assert_works(cx, &mut producer);
 }
@@ -77,8 +77,9 @@ pub(crate) async fn create_topic(cluster: &Cluster, name: &str) {
 }
 
 impl Benchmark {
-    /// Waits until messages move and nothing fails. On a slow core, sends may exceed the program's
-    /// timeout of 3 s while the JVM warms up. Then nothing may have failed since the last report.
+    /// Waits until messages flow without failures. On a slow core, sends may exceed the program's
+    /// timeout of 3 s while the JVM warms up. In that case, it is enough that nothing has failed
+    /// since the previous report.
     fn assert_works(&self, cx: &TestContext, process: &mut Process) {
         let class = self.class;
         let progress = Regex::new(self.progress_pattern).unwrap();
@@ -115,7 +116,7 @@ impl Benchmark {
     }
 }
 
-/// Leaves out a line that is still being written.
+/// Returns the lines of `text`, except a last one that is still being written.
 fn complete_lines(text: &str) -> impl DoubleEndedIterator<Item = &str> {
     text.split_inclusive('\n')
         .filter_map(|line| line.strip_suffix('\n'))

@@ -25,7 +25,8 @@ pub(crate) fn block_on<T>(request: impl Future<Output = T>) -> T {
     RUNTIME.block_on(request)
 }
 
-/// Each of our servers has its own loopback address, as if it had its own machine.
+/// Returns a free address for a server. Each of our servers gets its own loopback address, as if it
+/// had its own machine.
 fn free_address(implementation: Implementation) -> SocketAddrV4 {
     let port = free_port();
     let [high, low] = port.to_be_bytes();
@@ -37,7 +38,7 @@ fn free_address(implementation: Implementation) -> SocketAddrV4 {
 }
 
 pub(crate) struct BrokerSpec {
-    /// Also names its store, its configuration file and its logs.
+    /// The name of the process, which also names its store, its configuration file and its logs.
     pub(crate) process_name: String,
     pub(crate) address: SocketAddrV4,
     properties: BTreeMap<&'static str, String>,
@@ -49,7 +50,7 @@ impl BrokerSpec {
         self
     }
 
-    /// What the scenarios of the clients need.
+    /// Enables the broker features that the client scenarios need.
     pub(crate) fn with_client_features(self) -> Self {
         self.set("transactionCheckInterval", 5000)
             .set("recallMessageEnable", true)
@@ -64,7 +65,8 @@ impl BrokerSpec {
         self.set("grpcServerPort", free_port())
     }
 
-    /// Makes it the member `n{index}` of its group. `peers` is the value of `dLegerPeers`.
+    /// Makes the broker the member `n{index}` of its dledger group. `peers` is the value of
+    /// `dLegerPeers`.
     pub(crate) fn with_dledger(mut self, index: usize, peers: &str) -> Self {
         for key in [
             "brokerId",
@@ -81,7 +83,8 @@ impl BrokerSpec {
             .set("dLegerSelfId", format!("n{index}"))
     }
 
-    /// `HOST:PORT:GRPCPORT`, as the clients take it. The last is 0 without gRPC.
+    /// Returns `HOST:PORT:GRPCPORT`, the form that the clients take. Without gRPC, the last port is
+    /// 0.
     pub(crate) fn endpoint(&self) -> String {
         let grpc_port = self.properties.get("grpcServerPort");
         format!("{}:{}", self.address, grpc_port.map_or("0", String::as_str))
@@ -113,7 +116,7 @@ impl Cluster {
         Self::with_name_server_keys(sandbox, name_server, brokers, "")
     }
 
-    /// `keys` are lines for the name server's configuration file.
+    /// Like [`Self::new`], with `keys` as additional lines of the name server's configuration file.
     pub(crate) fn with_name_server_keys(
         sandbox: &Arc<Sandbox>,
         name_server: Implementation,
@@ -269,7 +272,8 @@ impl Cluster {
         self.brokers.iter().map(BrokerSpec::endpoint)
     }
 
-    /// A mode of `Main.java` for this cluster, with its files in `sandbox`.
+    /// Returns the command that runs a mode of `Main.java` against this cluster, with its files in
+    /// `sandbox`.
     pub(crate) fn java_client(
         &self,
         sandbox: &Sandbox,

@@ -12,15 +12,16 @@ const PAGE: &str = "docs/compatibility.md";
 const GENERATED_MARK: &str = "<!-- generated from here on";
 const TABLE_HEADER: &str = "| Client | Version | Test | Result | Limits |\n|---|---|---|---|---|";
 
-/// The page shows the results of whole tests with our servers.
+/// Returns whether this run's results belong on the page, which shows only complete tests against
+/// our servers.
 pub(crate) fn applies() -> bool {
     SETTINGS.servers == Implementation::Ours
         && SETTINGS.scenarios.is_none()
         && SETTINGS.command_prefix.is_none()
 }
 
-/// Checks the page, or writes it. A test that has not run keeps its result, unless its version has
-/// changed.
+/// Checks the page, or rewrites it. A test that has not run keeps its earlier result, unless its
+/// client's version has changed.
 pub(crate) fn check_page(outcomes: &BTreeMap<&str, Outcome>) {
     let page = fs::read_to_string(repository_path(PAGE)).unwrap();
     let mark = page.find(GENERATED_MARK).expect(GENERATED_MARK);
@@ -70,7 +71,8 @@ fn row(line: &str, page: &str, outcomes: &BTreeMap<&str, Outcome>) -> String {
     format!("{} |\n", cells.trim_end())
 }
 
-/// `source` is `FILE TEXT`, or empty if the name of the test has the version.
+/// Returns the version of a test's client. `source` is `FILE TEXT`, or empty if the test's name
+/// contains the version.
 fn version(test: &str, source: &str) -> Option<String> {
     let text = match source.split_once(' ') {
         Some((file, prefix)) => {

@@ -9,7 +9,8 @@ use regex::Regex;
 use crate::cluster::Cluster;
 use crate::sandbox::{Process, Sandbox};
 
-/// Two masters, which the clients of many tests use at the same time. The first test starts them.
+/// A cluster of two masters that the clients of many tests use concurrently. The first test that
+/// needs it starts it.
 pub(crate) type SharedCluster = OnceLock<Cluster>;
 
 pub(crate) enum Outcome {

@@ -37,7 +37,7 @@ pub(crate) fn python(cx: &TestContext) {
     run(cx, command.arg(grpc_endpoint(&cluster(cx))), "Python");
 }
 
-/// One broker with the topic of the examples.
+/// Starts a cluster with one broker that has the topic of the examples.
 fn cluster(cx: &TestContext) -> Cluster {
     let mut cluster = Cluster::ours(&cx.sandbox);
     cluster.start([cluster.broker("broker-0", 0).with_grpc()]);
@@ -52,8 +52,8 @@ fn grpc_endpoint(cluster: &Cluster) -> String {
     format!("{}:{port}", broker.address.ip())
 }
 
-/// Compares the program's output with that under its commands in `section` of the page. Messages of
-/// different queues arrive in any order.
+/// Runs a program, and compares its output with the output that `section` of the page shows under
+/// its commands. Messages of different queues may arrive in any order.
 fn run(cx: &TestContext, command: &mut Command, section: &str) {
     let output = cx.sandbox.output_of(cx.sandbox.spawn("client", command));
     let mut printed = Vec::from_iter(output.lines());

@@ -9,13 +9,14 @@ use crate::context::TestContext;
 use crate::{migration, programs, scenarios};
 
 const DLEDGER_GROUP: &str = "broker-d";
-/// A client that has printed `half` waits for this file.
+/// The file that signals that the broker has been killed. A client waits for it after printing
+/// `half`.
 const KILLED_FILE: &str = "killed";
 /// A killed member of a dledger group is down for at most this long.
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Remoting clients use a dledger group, which then loses its master, and at last takes over from
-/// a group of Apache's.
+/// Remoting clients use a dledger group, which then loses its master, and finally takes over from
+/// an Apache DLedger group.
 pub(crate) fn dledger(cx: &TestContext) {
     let sandbox = &cx.sandbox;
     let mut cluster = Cluster::ours(sandbox);
@@ -41,7 +42,7 @@ pub(crate) fn dledger(cx: &TestContext) {
     let mut java = cluster.java_client(sandbox, "4.9.8", &[], "failover");
     java.args(["--name", DLEDGER_GROUP, "--pids", &pids.join(",")]);
     let mut client = sandbox.spawn("failover", &mut java);
-    // The client kills the master, which comes back as on Kubernetes.
+    // The client kills the master. Restart it, as Kubernetes would.
     while client.exit_status().is_none() {
         thread::sleep(RESTART_INTERVAL);
         for member in &cluster.brokers {
@@ -63,7 +64,7 @@ pub(crate) fn grpc_restart(cx: &TestContext) {
     });
 }
 
-/// Like [`grpc_restart`], while a dledger group loses its master for good.
+/// Like [`grpc_restart`], but a dledger group loses its master permanently.
 pub(crate) fn grpc_election(cx: &TestContext) {
     let mut cluster = Cluster::ours(&cx.sandbox);
     cluster.start_dledger_group(DLEDGER_GROUP);

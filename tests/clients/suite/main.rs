@@ -1,10 +1,10 @@
 //! Unmodified clients, tools and servers from their registries, against our servers as processes.
 //!
 //! ```sh
-//! cargo test --test clients                 # everything
-//! cargo test --test clients java-4.9.8      # one test
-//! cargo test --test clients -- go node      # several
-//! cargo test --test clients -- --list
+//! cargo test --workspace --test clients                 # everything
+//! cargo test --workspace --test clients java-4.9.8      # one test
+//! cargo test --workspace --test clients -- go node      # several
+//! cargo test --workspace --test clients -- --list
 //! ```
 //!
 //! `install.sh` fetches what the selected tests need. [`settings::Settings`] lists the environment
@@ -81,7 +81,8 @@ fn long_tests() -> Vec<Test> {
         .into()
 }
 
-/// Each client runs all its scenarios with long timeouts, and later one with its defaults.
+/// Returns the tests in which each client runs all its scenarios with long timeouts, and later one
+/// scenario with its default timeouts.
 fn client_tests() -> Vec<Test> {
     let both_timeouts = |client: &'static str| {
         [
@@ -158,7 +159,8 @@ fn grpc_tests() -> Vec<Test> {
     tests.map(Test::only_ours).into()
 }
 
-/// The programs of the book have their clients' default timeouts.
+/// Returns the tests of the example programs in the docs. They run alone, because they use their
+/// clients' default timeouts.
 fn example_tests() -> Vec<Test> {
     let tests = [
         Test::new("example-java", examples::java).needs(["java-5.3.3"]),
@@ -170,7 +172,8 @@ fn example_tests() -> Vec<Test> {
         .into()
 }
 
-/// The names are `PROFILE-VERSION` of `frameworks/pom.xml`.
+/// Returns the framework tests, which are named `PROFILE-VERSION` after the profiles in
+/// `frameworks/pom.xml`.
 fn framework_tests() -> Vec<Test> {
     let test = |package: &'static str, body: fn(&context::TestContext, &str)| {
         Test::new(package, move |cx| body(cx, package)).needs([package])

@@ -81,7 +81,7 @@ pub(crate) fn shared_store(cx: &TestContext, version: &str) {
     let former_topics = fs::read(&topics_file).unwrap();
     store.create_topic("BeforeKill");
     store.kill_broker();
-    // As if the kill had come before the file was written.
+    // Restore the old file, as if the broker had been killed before it wrote the new one.
     fs::write(topics_file, former_topics).unwrap();
     follow("export");
 
@@ -108,12 +108,12 @@ impl<'a> SharedStore<'a> {
             .broker(BROKER_NAME, 0)
             .with_client_features()
             .set("waitTimeMillsInSendQueue", SEND_QUEUE_WAIT_MS)
-            // Small files, so that there are several.
+            // Use small log files, so that there are several.
             .set("mappedFileSizeCommitLog", 2 << 20)
             .set("mappedFileSizeConsumeQueue", 40_000)
             .set("maxHashSlotNum", 5_000)
             .set("maxIndexNum", 12_000)
-            // Retention deletes them only on request.
+            // Keep retention from deleting log files unless the test requests it.
             .set("diskMaxUsedSpaceRatio", 95)
             .set("cleanFileForciblyEnable", false)
             .set("fileReservedTime", RETENTION_HOURS)
@@ -175,8 +175,8 @@ impl<'a> SharedStore<'a> {
             .pass(format!("Apache's broker has the topic {name}"));
     }
 
-    /// A kill may lose the offsets of the last seconds, so this waits until those of `batch` are
-    /// on disk.
+    /// Kills the broker once the consumer offsets of `batch` are on disk. An earlier kill could
+    /// lose the offsets of the last seconds.
     fn kill_broker_after(&self, batch: &str) {
         let sandbox = &self.cx.sandbox;
         let last_commit = format!(r#""{TOPIC}_5@G_{TOPIC}_{batch}":[^}}]*3"?:10"#);
@@ -265,7 +265,7 @@ fn run_documented(sandbox: &Sandbox, mark: &str, variables: &[(&str, &str)]) {
     assert!(status.success(), "{mark}: {status}\n{}", shell.log_tail());
 }
 
-/// A line of shell that runs `command` with the arguments of the script.
+/// Returns a shell line that runs `command` with the arguments of the script.
 fn exec_line(command: &Command) -> String {
     let words: Vec<_> = iter::once(command.get_program())
         .chain(command.get_args())

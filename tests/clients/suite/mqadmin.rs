@@ -14,13 +14,14 @@ pub(crate) fn apache(cx: &TestContext, version: &str) {
     cx.run_client(&mut comparison(cx, version));
 }
 
-/// `rocketctl mqadmin` prints the same as version 5.3.3.
+/// Checks that `rocketctl mqadmin` prints the same as Apache's mqadmin 5.3.3.
 pub(crate) fn rocketctl(cx: &TestContext) {
     let program = program_directory().join("rocketctl");
     cx.run_client(comparison(cx, "5.3.3").arg("--program").arg(program));
 }
 
-/// The output depends on everything in the cluster, so this starts a new one.
+/// Returns the command that compares the outputs. It gets a new cluster, because the output depends
+/// on everything in the cluster.
 fn comparison(cx: &TestContext, version: &str) -> Command {
     let mut cluster = Cluster::new(&cx.sandbox, SETTINGS.servers, SETTINGS.servers);
     cluster.start(cluster.two_masters_and_a_slave().map(|broker| {

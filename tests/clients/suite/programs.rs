@@ -18,7 +18,7 @@ fn installed(path: &str) -> PathBuf {
     install_directory().join(path)
 }
 
-/// A JVM that is tuned for a short life, and writes only into the sandbox.
+/// Returns the command for a JVM that is tuned for short runs, and writes only into the sandbox.
 fn jvm(sandbox: &Sandbox, package: &str) -> Command {
     let home = sandbox.directory.display();
     let mut command = Command::new("java");
@@ -52,7 +52,7 @@ pub(crate) fn java_client(sandbox: &Sandbox, version: &str) -> Command {
 /// Makes the sandbox the home of Apache's servers and tools, and returns the option for this.
 pub(crate) fn rocketmq_home(sandbox: &Sandbox) -> String {
     for file in LOG_CONFIGS.map(|name| format!("conf/{name}")) {
-        // A server that is starting may be reading it.
+        // Do not overwrite the file, because a starting server may be reading it.
         if !sandbox.directory.join(&file).exists() {
             sandbox.write(&file, NO_LOGGING);
         }

@@ -15,7 +15,8 @@ use crate::settings::source_path;
 pub(crate) const PACKAGE: &str = "proxy-5.5.1";
 const TOPIC: &str = "orders";
 
-/// Consumers of groups that nobody has created get a message, over gRPC and over remoting.
+/// Checks that consumers whose groups nobody has created receive a message, over gRPC and over
+/// remoting.
 pub(crate) fn new_groups(cx: &TestContext) {
     let sandbox = &cx.sandbox;
     let mut cluster = Cluster::ours(sandbox);
@@ -55,6 +56,6 @@ pub(crate) fn new_groups(cx: &TestContext) {
     cx.assert_passes(python);
     sandbox.output_of(java);
     cx.pass("remoting");
-    // Its orderly shutdown is slow, and not what is tested.
+    // Kill the proxy, because its orderly shutdown is slow and not under test.
     sandbox.kill_server("proxy");
 }

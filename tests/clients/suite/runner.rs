@@ -15,10 +15,11 @@ use crate::context::{Outcome, SharedCluster, TestContext};
 use crate::settings::{Implementation, SETTINGS, run_directory};
 use crate::{compatibility, migration, mqadmin, setup};
 
-/// A test waits about half of its time. With more tests, JVMs that are still loading classes miss
-/// the fixed timeouts of mqadmin and rocketmq-streams.
+/// The number of concurrent tests per core. A test waits for about half of its time. With more
+/// tests, JVMs that are still loading classes miss the fixed timeouts of mqadmin and
+/// rocketmq-streams.
 const TESTS_PER_CORE: usize = 2;
-/// Ends every run, and compares its results with the documentation.
+/// The name of the last test of every run, which compares the run's results with the documentation.
 const COMPATIBILITY_TEST: &str = "compatibility";
 
 #[derive(Parser)]
@@ -36,15 +37,15 @@ struct Arguments {
     test_threads: Option<NonZero<usize>>,
 }
 
-/// Tests start in this order.
+/// When a test runs. Tests start in the order of the variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Schedule {
-    /// Takes minutes, and would otherwise run alone at the end.
+    /// The test takes minutes, so it starts first. Otherwise it would run alone at the end.
     First,
     Normal,
-    /// Saturates the shared cluster, so it waits for the normal tests.
+    /// The test saturates the shared cluster, so it waits for the normal tests.
     Saturating,
-    /// Has short timeouts, so it shares the cores with no other test.
+    /// The test has short timeouts, so no other test runs at the same time.
     Alone,
 }
 
@@ -79,13 +80,13 @@ impl Test {
         }
     }
 
-    /// Names packages of `install.sh`.
+    /// Declares the packages of `install.sh` that the test needs.
     pub(crate) fn needs<const N: usize>(mut self, packages: [&str; N]) -> Self {
         self.packages.extend(packages.map(str::to_owned));
         self
     }
 
-    /// Leaves the test out with `SERVERS=java`.
+    /// Skips the test when it would run against Apache's servers (`SERVERS=java`).
     pub(crate) fn only_ours(mut self) -> Self {
         self.needs_our_servers = true;
         self
@@ -168,7 +169,7 @@ pub(crate) fn run(mut tests: Vec<Test>) -> ExitCode {
     ExitCode::from(u8::from(failed > 0))
 }
 
-/// Returns the packages that are unavailable.
+/// Installs and builds what the tests need. Returns the packages that are unavailable.
 fn prepare(tests: &[Test]) -> BTreeSet<String> {
     let has_test = |name| tests.iter().any(|test| test.name == name);
     if !tests.is_empty() && SETTINGS.name_server == Implementation::Ours {
@@ -234,7 +235,7 @@ fn run_concurrently<'a>(tests: &[&'a Test], arguments: &Arguments) -> BTreeMap<&
     outcomes
 }
 
-/// `body` returns the checks that have passed.
+/// Runs one test and prints its outcome. `body` returns the checks that have passed.
 fn run_one(name: &str, arguments: &Arguments, body: impl FnOnce() -> Vec<String>) -> Outcome {
     let start = Instant::now();
     let result = catch_unwind(AssertUnwindSafe(body));
@@ -252,7 +253,7 @@ fn run_one(name: &str, arguments: &Arguments, body: impl FnOnce() -> Vec<String>
     Outcome::Passed { checks }
 }
 
-/// Returns their number.
+/// Prints the failed tests, and returns their number.
 fn print_failures(outcomes: &BTreeMap<&str, Outcome>) -> usize {
     let failed = outcomes
         .iter()

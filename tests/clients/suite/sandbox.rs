@@ -1,4 +1,4 @@
-//! The directory and the processes of a test, and waits that watch them.
+//! The directory and the processes of a test, and helpers that wait for them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,11 +16,11 @@ use crate::settings::run_directory;
 
 /// A wait fails when no log or store of the run has changed its size for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// Ends a wait during which some log keeps growing.
+/// The longest time for a wait, even if some log keeps growing.
 const MAX_WAIT: Duration = Duration::from_secs(1800);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Lines of each log that a failure shows.
+/// The number of lines that are shown from each log after a failure.
 const LOG_TAIL_LINES: usize = 20;
 
 /// A process whose output goes to files. It is killed when dropped.
@@ -75,8 +75,8 @@ impl Server {
 /// A directory and a process group. No process of the group outlives the sandbox.
 pub(crate) struct Sandbox {
     pub(crate) directory: PathBuf,
-    /// Kills its group at the end of its input. This includes the children of our children, and
-    /// also works when this program is interrupted or killed.
+    /// A process that kills the whole process group when its standard input closes. This covers the
+    /// children of our children, and also works when this program is interrupted or killed.
     group_leader: Child,
     servers: Mutex<BTreeMap<String, Server>>,
 }
@@ -98,12 +98,13 @@ impl Sandbox {
         })
     }
 
-    /// The absolute path, as text for arguments and configurations.
+    /// Returns the absolute path of a file in the sandbox, as text for arguments and
+    /// configurations.
     pub(crate) fn path(&self, file: &str) -> String {
         self.directory.join(file).display().to_string()
     }
 
-    /// Returns the absolute path.
+    /// Writes a file into the sandbox, and returns its absolute path.
     pub(crate) fn write(&self, file: &str, content: &str) -> String {
         let path = self.directory.join(file);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -163,7 +164,7 @@ impl Sandbox {
         }
     }
 
-    /// Fails unless all servers still run, and exit on SIGTERM.
+    /// Stops all servers. Fails unless each was still running and exits on SIGTERM.
     pub(crate) fn stop_servers(&self) {
         self.assert_servers_run();
         let servers = std::mem::take(&mut *self.servers());
@@ -232,7 +233,8 @@ impl Sandbox {
         });
     }
 
-    /// Has no limit: each client gives up by itself when it makes no progress.
+    /// Waits for a client to exit. There is no timeout, because each client gives up by itself when
+    /// it makes no progress.
     pub(crate) fn wait_for_exit(&self, client: &mut Process) -> ExitStatus {
         loop {
             self.assert_servers_run();
@@ -265,7 +267,7 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        // `wait` closes the input first.
+        // `wait` first closes the leader's standard input, which makes it kill the group.
         let _ = self.group_leader.wait();
     }
 }
@@ -281,7 +283,8 @@ fn tail(path: &Path) -> String {
     format!("---- {} ----\n{}\n", path.display(), last.join("\n"))
 }
 
-/// In bytes. Files that are deleted meanwhile do not count.
+/// Returns the total size of the files under `path`, in bytes. Files that are deleted meanwhile are
+/// ignored.
 fn total_size(path: &Path) -> u64 {
     match fs::read_dir(path) {
         Ok(entries) => entries

@@ -10,14 +10,15 @@ use crate::settings::{Implementation, SETTINGS};
 const BINARY_HEADER_SCENARIOS: &str =
     "sync,async,batch,pull,tags,delay-levels,query-by-id-and-key,offset-search,refusals";
 
-/// Those in which the client reads names that the broker sends.
+/// The scenarios that also run in a namespace: those in which the client reads names that the
+/// broker sends.
 const NAMESPACE_SCENARIOS: &str = "retry-to-dlq,ordered,transactions,pop,lite-pull,light-queues,request-reply,batch,query-by-id-and-key";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Timeouts {
-    /// All scenarios, with timeouts that hold on a busy machine.
+    /// Runs all scenarios, with timeouts that are long enough for a busy machine.
     Long,
-    /// One scenario, with the client's own timeouts.
+    /// Runs one scenario, with the client's default timeouts.
     Default,
 }
 
@@ -98,7 +99,8 @@ pub(crate) fn namespaces(cx: &TestContext) {
     );
 }
 
-/// `suffix` and the version keep the topics and groups apart from those of other tests.
+/// Returns the command for the Java scenarios. `suffix` and the version keep its topics and groups
+/// apart from those of other tests.
 fn java(cx: &TestContext, version: &str, jvm_options: &[&str], suffix: &str) -> Command {
     let cluster = cx.shared_cluster();
     let mut command = cluster.java_client(&cx.sandbox, version, jvm_options, "scenarios");
@@ -117,7 +119,8 @@ pub(crate) fn message_groups(cx: &TestContext) {
     cx.run_client(programs::grpc_agents("fifo").args(cx.shared_cluster().endpoints()));
 }
 
-/// Their push consumers outlast a failure of ten seconds, in normal and in ordered groups.
+/// Checks that the gRPC push consumers recover from a listener that fails for ten seconds, in
+/// normal and in ordered groups.
 pub(crate) fn retries(cx: &TestContext) {
     cx.run_client(programs::grpc_agents("retries").args(cx.shared_cluster().endpoints()));
 }

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 pub(crate) static SETTINGS: LazyLock<Settings> = LazyLock::new(Settings::from_env);
 
-/// Whose server a test starts.
+/// Whether a test starts our server or Apache's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Implementation {
     Ours,
@@ -88,7 +88,7 @@ pub(crate) fn install_directory() -> PathBuf {
     SETTINGS.cache.join("clients")
 }
 
-/// Contains the logs and stores of all tests of this run.
+/// Returns the directory with the logs and stores of all tests of this run.
 pub(crate) fn run_directory() -> PathBuf {
     install_directory().join(format!("run-{}", std::process::id()))
 }

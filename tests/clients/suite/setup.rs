@@ -22,7 +22,8 @@ pub(crate) static UPSTREAM_SUITE: LazyLock<PathBuf> = LazyLock::new(|| {
         .unwrap_or_else(build)
 });
 
-/// Returns the packages that this machine cannot have. With `CI=true`, it panics instead.
+/// Installs packages, and returns those that are unavailable on this machine. With `CI=true`, an
+/// unavailable package causes a panic instead.
 pub(crate) fn install(packages: &BTreeSet<String>) -> BTreeSet<String> {
     if packages.is_empty() {
         return BTreeSet::new();
@@ -53,10 +54,11 @@ pub(crate) fn program_directory() -> PathBuf {
     })
 }
 
-/// Returns the standard output.
+/// Runs a program, and returns its standard output.
 fn run(program: impl AsRef<OsStr>, args: impl IntoIterator<Item: AsRef<OsStr>>) -> String {
     let mut command = Command::new(&program);
-    // Cargo sets these for a test. Build scripts watch them, so a nested cargo would rebuild.
+    // Remove the variables that Cargo sets for a test. Build scripts watch them, so a nested cargo
+    // would rebuild.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

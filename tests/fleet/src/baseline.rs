@@ -1,4 +1,5 @@
-//! The baseline: what Kubernetes needs for the same objects if no operator creates them.
+//! The baseline: how long Kubernetes needs for the same objects when they are created without an
+//! operator.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

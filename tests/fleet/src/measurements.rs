@@ -27,13 +27,13 @@ pub(crate) const CONCURRENCY: usize = 16;
 #[derive(clap::Parser, Debug)]
 #[command(name = "fleet", about, max_term_width = 120)]
 pub(crate) struct Args {
-    /// The operator's program
+    /// The operator's executable
     #[arg(long)]
     pub(crate) operator: PathBuf,
     /// The operator's kubeconfig
     #[arg(long)]
     pub(crate) kubeconfig: PathBuf,
-    /// The file in which the API server notes the operator's requests
+    /// The file in which the API server logs the operator's requests
     #[arg(long)]
     pub(crate) requests: PathBuf,
     /// The file for the operator's log
@@ -42,11 +42,11 @@ pub(crate) struct Args {
     /// Clusters that are created at once, in the mode single-master
     #[arg(long, default_value_t = 0)]
     clusters: usize,
-    /// Copies of the objects of one cluster that are created without the operator: what Kubernetes
-    /// alone needs
+    /// Number of copies of one cluster's objects to create without the operator, to measure what
+    /// Kubernetes alone needs
     #[arg(long, default_value_t = 0)]
     bare: usize,
-    /// Seconds for which the clusters are then left alone
+    /// Seconds for which the clusters then stay idle
     #[arg(long, default_value_t = 0)]
     idle: u64,
     /// Groups of a 2m-2s-sync cluster whose pods are all restarted
@@ -80,7 +80,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         fleet.wait_for_all([name].into(), is_ready).await?;
         times.push(begun.elapsed().as_secs_f64());
     }
-    // The first one also waits for the start of the operator.
+    // Drop the first measurement, which includes the operator's startup.
     times.remove(0);
     times.sort_by(f64::total_cmp);
     println!(

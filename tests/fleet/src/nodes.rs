@@ -22,9 +22,11 @@ use tokio::sync::Semaphore;
 
 use crate::servers::{FakeServer, FakeServers};
 
-/// Enough for the masters and slaves of a group to run on different nodes.
+/// The number of nodes. It is enough for the master and slaves of a group to run on different
+/// nodes.
 const NODES: usize = 4;
-/// Less than a third of the time after which Kubernetes takes a node for lost.
+/// The interval of the nodes' heartbeats. It is less than a third of the time after which
+/// Kubernetes considers a node lost.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Pods that start or stop at the same time.
 const CONCURRENCY: usize = 32;
@@ -143,7 +145,7 @@ impl FakeNodes {
             if known.contains_key(&uid) {
                 return Ok(());
             }
-            // Addresses are not used twice, so that nobody takes a new pod for an old one.
+            // Never reuse an address, so that a new pod cannot be mistaken for an old one.
             let ip = next_address();
             known.insert(uid, ip);
             ip
@@ -158,7 +160,7 @@ impl FakeNodes {
         Ok(())
     }
 
-    /// The server in this pod. It starts with the pod's file in the first ConfigMap.
+    /// Creates the fake server of this pod, from the pod's config file in its first ConfigMap.
     async fn server(&self, pod: &Pod, namespace: &str) -> Result<FakeServer> {
         let name = pod.name_any();
         let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
@@ -202,7 +204,7 @@ impl FakeNodes {
     }
 }
 
-/// Gives a pod to a node, as the scheduler does. Its volumes are not looked at.
+/// Binds a pod to a node, as the scheduler does, but without regard to its volumes.
 async fn schedule(pods: &Api<Pod>, pod: &Pod) -> Result<()> {
     let name = pod.name_any();
     let ordinal = name.rsplit('-').next().and_then(|o| o.parse().ok());
@@ -214,7 +216,7 @@ async fn schedule(pods: &Api<Pod>, pod: &Pod) -> Result<()> {
     let params = PostParams::default();
     let placed = pods.create_subresource::<_, Value>("binding", &name, &params, &binding);
     match placed.await {
-        // An earlier event has done it already.
+        // The pod was already bound, or deleted, after an earlier event.
         Err(kube::Error::Api(status)) if status.code == 409 || status.code == 404 => Ok(()),
         placed => Ok(placed.map(drop)?),
     }

@@ -16,7 +16,7 @@ pub(crate) struct OperatorProcess {
     requests: PathBuf,
 }
 
-/// What the operator has used since its start.
+/// The resources that the operator has used since it started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResourceUsage {
     pub(crate) at: Instant,
@@ -45,7 +45,7 @@ impl OperatorProcess {
         })
     }
 
-    /// Fails if the process has ended.
+    /// Returns the operator's resource usage so far. Fails if the process has exited.
     pub(crate) fn usage(&mut self) -> Result<ResourceUsage> {
         if let Some(status) = self.child.try_wait()? {
             anyhow::bail!("the operator ended with {status}");
@@ -63,7 +63,7 @@ impl OperatorProcess {
         })
     }
 
-    /// Resident memory in MiB: now, and the most since the start.
+    /// Returns the current and the peak resident memory, in MiB.
     pub(crate) fn memory(&self) -> Result<(f64, f64)> {
         let pid = self.child.id();
         let now = process::memory(pid)?.0 as f64 / 1_048_576.0;

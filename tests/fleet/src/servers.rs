@@ -1,5 +1,5 @@
-//! One process that answers for the name servers and brokers of all pods. It listens on all
-//! addresses, and the address to which a request was sent says which pod is meant.
+//! One process that responds on behalf of the name servers and brokers of all pods. It listens on
+//! all addresses, and the destination address of a request identifies the pod.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,17 +20,17 @@ use tokio_util::sync::CancellationToken;
 
 const NAME_SERVER_PORT: u16 = 9876;
 pub(crate) const BROKER_PORT: u16 = 10_911;
-/// All logs end here, so every slave has everything.
+/// The end offset of all logs. It is the same everywhere, so every slave has caught up.
 const END: i64 = 1 << 20;
 
 const TOPIC: &str = "orders";
 
-/// A pod that runs.
+/// The server in a running pod.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FakeServer {
     /// Namespace and name of the RocketCluster.
     pub(crate) cluster: (String, String),
-    /// The file with which it started.
+    /// The config file with which the server started.
     pub(crate) file: String,
     pub(crate) values: BTreeMap<String, String>,
     /// The `ip:port` under which name servers list a broker.
@@ -72,7 +72,7 @@ impl FakeServers {
         info
     }
 
-    /// What a master reports of its slaves, or a slave of itself.
+    /// Returns what a master reports about its slaves, or what a slave reports about itself.
     fn replication(&self, of: &FakeServer) -> HARuntimeInfo {
         let name = of.values.get("brokerName");
         let is_slave = |server: &FakeServer| {
@@ -131,8 +131,8 @@ impl FakeServers {
             request_code::GET_BROKER_RUNTIME_INFO => done.json_body(&KVTable {
                 table: [("brokerVersionDesc".to_owned(), "V4_9_8".to_owned())].into(),
             }),
-            // All brokers have the same topic. Before several masters restart together, the
-            // operator asks for it.
+            // All brokers have the same topic. The operator asks for the topics before it restarts
+            // several masters in parallel.
             request_code::GET_ALL_TOPIC_CONFIG => done.json_body(&TopicConfigSerializeWrapper {
                 topic_config_table: [(TOPIC.to_owned(), TopicConfig::new(TOPIC, 4, 6))].into(),
                 ..TopicConfigSerializeWrapper::default()
@@ -166,7 +166,7 @@ impl RemotingService for FakeServerService {
     }
 }
 
-/// Answers until the program ends.
+/// Serves requests until the program exits.
 pub(crate) async fn serve(servers: Arc<FakeServers>) -> Result<()> {
     for port in [NAME_SERVER_PORT, BROKER_PORT] {
         let listener = TcpListener::bind(("0.0.0.0", port))

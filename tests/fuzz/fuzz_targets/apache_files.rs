@@ -1,4 +1,5 @@
-//! What only Apache's broker writes. The first byte selects the kind of file.
+//! Fuzzes the parsers of the files that only Apache's broker writes. The first byte selects the
+//! kind of file.
 #![cfg_attr(fuzzing, no_main)]
 
 fuzz::fuzz_target!(|bytes: &[u8]| match bytes.split_first() {

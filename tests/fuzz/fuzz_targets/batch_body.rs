@@ -1,4 +1,4 @@
-//! A batch that can be read is written again, and must contain the same messages.
+//! A batch that can be decoded must contain the same messages after it is encoded again.
 #![cfg_attr(fuzzing, no_main)]
 #![allow(clippy::expect_used, reason = "a fuzz target fails by panicking")]
 

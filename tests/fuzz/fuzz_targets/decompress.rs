@@ -1,4 +1,4 @@
-//! No body gives more than the limit, in any format.
+//! In every format, a decompressed body never exceeds the size limit.
 #![cfg_attr(fuzzing, no_main)]
 
 use protocol::compression::decompress;

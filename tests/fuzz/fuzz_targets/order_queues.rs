@@ -1,4 +1,4 @@
-//! A list of queues is written in a form that gives the same again, and finds the owner of a key.
+//! A list of queues survives a round trip through its text form, and finds the owner of a key.
 #![cfg_attr(fuzzing, no_main)]
 
 use protocol::placement::OrderTopicQueueCounts;

@@ -1,4 +1,4 @@
-//! The values of a properties file are written in a form that gives the same again.
+//! The values of a properties file survive a round trip through writing and parsing.
 #![cfg_attr(fuzzing, no_main)]
 
 use config::properties::{self, Properties};

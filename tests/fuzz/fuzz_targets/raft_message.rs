@@ -1,4 +1,5 @@
-//! A message, a change of members or a saved state is written in a form that gives the same again.
+//! A Raft message, a membership change or a saved state survives a round trip through encoding and
+//! decoding.
 #![cfg_attr(fuzzing, no_main)]
 
 use broker_raft::entry::{HardState, RaftMembershipChange};

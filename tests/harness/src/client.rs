@@ -26,8 +26,8 @@ pub fn admin_client_on(client: RemotingClient, name_servers: impl Into<String>) 
     AdminClient::new(client, name_servers).with_timeout(TIMEOUT)
 }
 
-/// A client with its own connection. It keeps the broker's requests and answers them with
-/// `answers`.
+/// A client with its own connection. It records the requests that the broker sends to it, and
+/// responds to them with `answers`.
 pub struct RecordingClient {
     pub remoting: RemotingClient,
     address: String,
@@ -231,8 +231,8 @@ pub fn request(code: i32, fields: &[(&str, &str)]) -> RemotingCommand {
         })
 }
 
-/// Makes sure that the request gets a response. A broker tells only another broker that a send-back
-/// has failed, so this marks one as forwarded. It is authorized as before.
+/// Makes sure that the request gets a response. A broker reports a failed send-back only to another
+/// broker, so this marks a send-back as forwarded. The mark does not affect authorization.
 pub fn always_answered(mut request: RemotingCommand) -> RemotingCommand {
     const FLAG_FORWARDED: i32 = 1 << 8;
     if request.code == code::CONSUMER_SEND_MSG_BACK {
@@ -245,7 +245,8 @@ pub fn json_body(response: &RemotingCommand) -> Value {
     json::parse(&response.body).unwrap()
 }
 
-/// SEND_MESSAGE_V2. If the topic does not exist, it is created with this number of queues.
+/// Builds a SEND_MESSAGE_V2 request. If the topic does not exist, the broker creates it with this
+/// number of queues.
 pub fn send_request(
     topic: &str,
     queue_id: i32,
@@ -271,7 +272,7 @@ pub fn send_request(
         .with_body(body.to_vec())
 }
 
-/// PULL_MESSAGE for up to 32 messages, which waits this long if there are none.
+/// Builds a PULL_MESSAGE request for up to 32 messages, which waits this long if there are none.
 pub fn pull_request(
     group: &str,
     topic: &str,

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use store::{Clock, SystemClock};
 
-/// The machine's clock, which a test can set.
+/// A clock that follows the machine's clock, with an offset that a test can change.
 #[derive(Default)]
 pub struct AdjustableClock {
     ahead_ms: AtomicI64,
@@ -16,14 +16,15 @@ impl AdjustableClock {
         self.ahead_ms.fetch_add(by, Ordering::SeqCst);
     }
 
-    /// Lets time pass at once, also on the monotonic clock, as for a process that was frozen.
+    /// Jumps forward by `time`, on the monotonic clock too, as a process that was frozen would
+    /// observe.
     pub fn freeze(&self, time: Duration) {
         let ms = u64::try_from(time.as_millis()).unwrap();
         self.frozen_ms.fetch_add(ms, Ordering::SeqCst);
         self.set_forward(time);
     }
 
-    /// So many ms ahead of the machine's clock.
+    /// Sets the clock this many milliseconds ahead of the machine's clock.
     pub fn set(&self, ahead: i64) {
         self.ahead_ms.store(ahead, Ordering::SeqCst);
     }

@@ -4,10 +4,10 @@ use std::process::Command;
 
 use fastrand::Rng;
 
-/// The same as that of the property tests, in `.cargo/config.toml`.
+/// The default seed. The property tests use the same one, set in `.cargo/config.toml`.
 const DEFAULT_SEED: u64 = 4_907;
 
-/// Set for the process that runs one seed of a simulation.
+/// The environment variable that is set for a child process that runs one seed of a simulation.
 pub(crate) const CHILD_SEED: &str = "SIMULATION_CHILD_SEED";
 
 /// Whether this test runs on simulated time.

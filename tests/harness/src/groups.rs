@@ -1,4 +1,4 @@
-//! Settings and a limit for the tests whose brokers elect their master.
+//! Timeouts and a concurrency limit for the tests whose brokers elect their master.
 
 use std::num::NonZero;
 use std::sync::LazyLock;
@@ -8,17 +8,18 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::wait::TIMEOUT;
 
-/// `electionTimeoutMs` for tests that stage no silent failure. No stall of a busy machine is this
-/// long, and the end of a process is noticed at once.
+/// The `electionTimeoutMs` for tests in which no member hangs or is partitioned. No stall of a busy
+/// machine lasts this long, and the exit of a process is still noticed at once.
 pub const LONG_ELECTION_TIMEOUT_MS: i32 = TIMEOUT.as_millis() as i32 / 3;
 
-/// The limits within which a member of a group expects the others.
+/// How long a member of a group waits for the other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupTimeouts {
-    /// No stall of a busy machine causes an election or fails a send. Simulated time has no
-    /// stalls, so the defaults stay there.
+    /// Timeouts so long that no stall of a busy machine causes an election or fails a send. On
+    /// simulated time there are no stalls, so the defaults are kept there.
     Long,
-    /// For a test that stages a silent failure. It must tolerate further elections.
+    /// The default timeouts, for a test in which a member hangs or is partitioned. The test must
+    /// tolerate additional elections.
     Default,
 }
 
@@ -34,7 +35,7 @@ impl GroupTimeouts {
         }
     }
 
-    /// `config` with the keys of [`Self::properties`].
+    /// Returns `config` with the keys of [`Self::properties`] applied.
     pub fn applied_to(self, mut config: BrokerConfig) -> BrokerConfig {
         let text = self.properties();
         config
@@ -44,11 +45,11 @@ impl GroupTimeouts {
     }
 }
 
-/// Allows a test to run a broker group until it is dropped.
+/// A permit to run a broker group. It is released when dropped.
 pub type GroupPermit = SemaphorePermit<'static>;
 
-/// A group keeps a core busy, so only one more of them than there are cores runs at a time, however
-/// many threads a test program has.
+/// Waits for a permit to run a broker group. A group keeps a core busy, so the number of concurrent
+/// groups is limited to the number of cores plus one, however many threads the test program has.
 pub async fn group_permit() -> GroupPermit {
     static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| {
         Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) + 1)

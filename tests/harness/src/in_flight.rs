@@ -15,17 +15,17 @@ use remoting::RemotingClient;
 use crate::client::{admin_client_on, request};
 
 const SEND_INTERVAL: Duration = Duration::from_millis(10);
-/// Timer messages are due after one to this many seconds.
+/// The longest delay of a timer message, in seconds. The shortest is one second.
 const MAX_TIMER_DELAY_SECS: u64 = 8;
 const PRODUCER_GROUP: &str = "producers";
 const CONSUMER_GROUP: &str = "retriers";
 const RETRY_TOPIC: &str = "%RETRY%retriers";
 
-/// Sends ordinary, delayed and half messages to the first queue of a topic, sends some of them back
-/// for a retry, and commits offsets. It notes what masters acknowledge.
+/// A load that sends ordinary, delayed and half messages to the first queue of a topic, sends some
+/// of them back for a retry, and commits offsets. It records what the masters acknowledge.
 pub struct InFlightLoad {
     admin: AdminClient,
-    /// Has its own connections, on which masters send the checks of transactions.
+    /// A client with its own connections, on which masters send their transaction checks.
     producer: AdminClient,
     topic: String,
     has_timer_messages: bool,
@@ -37,13 +37,14 @@ struct LoadState {
     sends: u64,
     acknowledged_bodies: BTreeSet<String>,
     retried_bodies: BTreeSet<String>,
-    /// One for each open transaction.
+    /// The commit request of each open transaction.
     commits: VecDeque<RemotingCommand>,
     answered_checks: usize,
 }
 
 impl InFlightLoad {
-    /// Apache's brokers before 5.0 do not deliver timer messages.
+    /// Creates the load. `has_timer_messages` must be false for Apache's brokers before 5.0, which
+    /// do not deliver timer messages.
     pub fn new(admin: AdminClient, topic: &str, has_timer_messages: bool) -> Self {
         let state = Arc::<Mutex<LoadState>>::default();
         let producer = RemotingClient::default();
@@ -100,7 +101,8 @@ impl InFlightLoad {
             self.state.lock().commits.pop_front();
         }
 
-        // A consumer's heartbeat would do this. Apache's slaves copy topics only every 10 s.
+        // Create the retry topic, as a consumer's heartbeat would. It may be missing, because
+        // Apache's slaves copy topics only every 10 s.
         let retry_topic = TopicConfig::new(RETRY_TOPIC, 1, 6);
         let created = self.admin.create_topic(master, &retry_topic).await;
         created.map_err(|error| format!("no retry topic: {error}"))?;
@@ -118,8 +120,9 @@ impl InFlightLoad {
         ))
     }
 
-    /// After a check by Apache's master, ours accepts only the answer to its own check. The
-    /// producer then registers, so that it is asked.
+    /// Commits a transaction. Once Apache's master has checked a transaction, our master accepts
+    /// only the response to its own check. In that case the producer registers, so that it gets
+    /// that check.
     async fn commit(&self, master: &str, commit: RemotingCommand) -> Result<(), AdminError> {
         match self.admin.call(master, commit).await {
             Err(AdminError::Refused { remark, .. }) if remark.contains("replaced by a copy") => {
@@ -145,7 +148,7 @@ impl InFlightLoad {
             state.sends
         };
 
-        // A master that refuses sends still takes offsets.
+        // A master that rejects sends still accepts offset commits.
         let topic = &self.topic;
         let offset = (n % 3).cast_signed();
         let commit = self

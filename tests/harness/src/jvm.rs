@@ -1,6 +1,6 @@
 //! Options and files for the JVMs that run Apache's servers, tools and clients.
 
-/// What Apache's remoting library and store need on JDK 17.
+/// The JVM options that Apache's remoting library and store need on JDK 17.
 pub const REFLECTION_OPTIONS: &[&str] = &[
     "--add-opens=java.base/java.nio=ALL-UNNAMED",
     "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
@@ -9,7 +9,7 @@ pub const REFLECTION_OPTIONS: &[&str] = &[
     "-Dio.netty.tryReflectionSetAccessible=true",
 ];
 
-/// What Apache's servers get in addition to [`REFLECTION_OPTIONS`].
+/// The JVM options that Apache's servers get in addition to [`REFLECTION_OPTIONS`].
 pub const SERVER_OPTIONS: &[&str] = &[
     "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
     "-XX:MaxDirectMemorySize=1g",
@@ -24,5 +24,5 @@ pub const LOG_CONFIGS: [&str; 3] = [
     "logback_tools.xml",
 ];
 
-/// A content for [`LOG_CONFIGS`] that turns logging off.
+/// The content for the files in [`LOG_CONFIGS`] that turns logging off.
 pub const NO_LOGGING: &str = "<configuration><root level=\"OFF\"/></configuration>\n";

@@ -1,7 +1,7 @@
 //! What the integration tests share: servers in this process, requests, waits and network faults.
 //!
-//! A test waits for a condition with [`eventually`], and asserts an upper bound only on simulated
-//! time. Helpers panic instead of returning errors.
+//! A test waits for a condition with [`eventually`], and asserts an upper bound on a duration only
+//! on simulated time. Helpers panic instead of returning errors.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::environment::is_simulated;
 
-/// Below the ports that the system gives to outgoing connections, so that a restarted broker finds
-/// its ports free. Above the first two blocks of `rocketctl up --single-address`, whose ports may
-/// be unused now and needed later.
+/// The range from which ports are chosen. It is below the ephemeral ports of outgoing connections,
+/// so that a restarted broker finds its ports free. It is above the first two port blocks of
+/// `rocketctl up --single-address`, which may be unused now but needed later.
 const PORTS: std::ops::Range<u16> = 22_000..32_000;
 /// A broker needs its main port, the VIP channel port two below it, and the port above it.
 const PORTS_PER_BROKER: u16 = 5;
 
-/// Free ports whose neighbours are free, too. While this process runs, no test gets them again.
+/// Returns free ports whose neighbours are free too. No other test gets them while this process
+/// runs.
 pub fn free_ports(count: usize) -> Vec<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(PORTS.start + 2);
     let next = || NEXT.fetch_add(PORTS_PER_BROKER, Ordering::Relaxed);
@@ -23,14 +24,15 @@ pub fn free_ports(count: usize) -> Vec<u16> {
         .collect()
 }
 
-/// The UDP port with the same number is the lock against other test programs.
+/// Tries to reserve a port. Binding the UDP port with the same number serves as a lock against
+/// other test programs.
 fn reserve(port: u16) -> bool {
     let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     let lock = UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
     lock.map(std::mem::forget).is_ok() && (port - 2..=port + 1).all(is_free)
 }
 
-/// One of [`free_ports`].
+/// Returns a single free port; see [`free_ports`].
 pub fn free_port() -> u16 {
     free_ports(1)[0]
 }

@@ -1,8 +1,8 @@
 //! A TCP proxy that simulates network faults between two servers of a test. It delays, slows down,
 //! holds or cuts the data of each direction separately.
 //!
-//! Held data is not lost but late, as when a cable is unplugged for a while, because TCP would send
-//! it again. A closed or cut connection ends with a reset, as after the crash of a machine.
+//! Held data is delayed but not lost, as when a cable is unplugged for a while and TCP retransmits.
+//! A closed or cut connection ends with a reset, as after the crash of a machine.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
-/// Bytes that are read at a time. This is small, so that a limited rate is smooth.
+/// The number of bytes that are read at a time. It is small, so that throttling is smooth.
 const CHUNK_SIZE: usize = 16 * 1024;
-/// Limit of the bytes of one direction that are in the proxy. More stay in the sender's socket.
+/// The most bytes that the proxy buffers per direction. Further bytes stay in the sender's socket.
 const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -105,7 +105,7 @@ impl FaultProxy {
         })
     }
 
-    /// The address on which it listens.
+    /// The address on which the proxy listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -118,7 +118,7 @@ impl FaultProxy {
         });
     }
 
-    /// The same for both directions.
+    /// Replaces the faults of both directions, including on open connections.
     pub fn set_both(&self, faults: NetworkFaults) {
         self.orders.send_modify(|orders| {
             orders.to_server = faults;
@@ -126,7 +126,8 @@ impl FaultProxy {
         });
     }
 
-    /// From now on nothing arrives on either side, and connections stay open.
+    /// Simulates a network partition: nothing arrives on either side any more, but connections stay
+    /// open.
     pub fn partition(&self) {
         self.set_both(NetworkFaults {
             hold: true,
@@ -225,7 +226,7 @@ fn reset(stream: &TcpStream) {
     }
 }
 
-/// Limits the rate: the time at which the next bytes may be sent.
+/// A rate limiter, which holds the time at which the next bytes may be sent.
 #[derive(Debug)]
 struct Throttle(Instant);
 
@@ -278,8 +279,8 @@ async fn forward_direction(
             () = sleep_until(due), if due.is_some() => {
                 let Some((_, mut bytes)) = on_the_way.pop_front() else { continue };
                 waiting -= bytes.len();
-                // These bytes are forwarded whatever the test sets meanwhile: a stream must not
-                // have a hole.
+                // Forward these bytes even if the test changes the faults meanwhile, because a
+                // stream must not have a hole.
                 let torn = left.is_some_and(|left| left <= bytes.len() as u64);
                 if let Some(left) = left {
                     bytes.truncate(usize::try_from(left).unwrap_or(usize::MAX));
@@ -319,7 +320,7 @@ mod tests {
 
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    /// A server that returns what it gets, with a proxy in front and an open connection.
+    /// Starts an echo server with a proxy in front of it, and opens a connection through the proxy.
     async fn echo() -> (FaultProxy, TcpStream) {
         let listener = TcpListener::bind((HOST, 0)).await.unwrap();
         let server = listener.local_addr().unwrap();
@@ -375,7 +376,7 @@ mod tests {
             ..FaultConfig::default()
         });
 
-        // With room for one byte, each is read separately.
+        // The buffer holds one byte, so that each byte is read separately.
         let (mut client, mut from) = tokio::io::duplex(1);
         tokio::spawn(async move { client.write_all(&[7; 20]).await });
         let mut to = Vec::new();
@@ -451,7 +452,7 @@ mod tests {
         stream.write_all(b"1234567890").await.unwrap();
         let mut back = Vec::new();
 
-        // After a reset, the data before it may arrive or not, but nothing behind it.
+        // Data before the reset may or may not arrive, but no data after it does.
         let _ = stream.read_to_end(&mut back).await;
         assert!(b"12345".starts_with(&back), "{back:?}");
         assert_eq!(proxy.forwarded_bytes(Direction::ToClient), 5);
@@ -462,8 +463,8 @@ mod tests {
         assert!(stream.read_u8().await.is_err());
     }
 
-    /// The bytes behind the cut are lost, so nothing may follow, even if the fault is removed
-    /// during the cut.
+    /// The bytes after the cut are lost, so no further data may follow, even if the fault is
+    /// removed during the cut.
     #[tokio::test]
     async fn a_torn_stream_does_not_go_on_when_it_heals() {
         let (proxy, mut stream) = echo().await;

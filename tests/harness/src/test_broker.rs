@@ -31,15 +31,16 @@ pub fn small_config(store: &Path) -> BrokerConfig {
     }
 }
 
-/// Starts a broker, and waits until an asynchronous master serves.
+/// Starts a broker. If it is an asynchronous master, waits until it serves.
 pub async fn start_broker(config: BrokerConfig) -> Arc<Broker> {
     let broker = spawn_broker(config).await;
     wait_until_master(&broker).await;
     broker
 }
 
-/// A master with name servers first asks for its slaves. A synchronous one may wait for them
-/// without limit, so its test decides what to wait for.
+/// Waits until an asynchronous master serves. A master with name servers first asks them for its
+/// slaves. A synchronous master may wait for its slaves indefinitely, so its test decides what to
+/// wait for.
 async fn wait_until_master(broker: &Broker) {
     let node = &broker.state.node;
     if node.settings.raw_config.broker_role == BrokerRole::AsyncMaster {
@@ -54,7 +55,7 @@ pub async fn spawn_broker(config: BrokerConfig) -> Arc<Broker> {
         .unwrap()
 }
 
-/// `broker-a` with its store in `store` of a temporary directory.
+/// The broker `broker-a`, with its store in the subdirectory `store` of a temporary directory.
 pub struct TestBroker {
     pub broker: Arc<Broker>,
     pub directory: TempDir,
@@ -103,7 +104,7 @@ pub struct TestBrokerBuilder<'a> {
 }
 
 impl<'a> TestBrokerBuilder<'a> {
-    /// The directory of an earlier broker.
+    /// Reuses the directory of an earlier broker.
     pub fn directory(mut self, directory: TempDir) -> Self {
         self.directory = Some(directory);
         self
@@ -114,7 +115,7 @@ impl<'a> TestBrokerBuilder<'a> {
         self
     }
 
-    /// The text of a `-c` file, to which the broker may write.
+    /// Gives the broker a `-c` file with this text. The broker may write to the file.
     pub fn config_file(mut self, text: &'a str) -> Self {
         self.config_file = Some(text);
         self
@@ -125,14 +126,14 @@ impl<'a> TestBrokerBuilder<'a> {
         self
     }
 
-    /// A clock that is ahead of the machine's.
+    /// Gives the broker a clock that is this far ahead of the machine's.
     pub fn clock_ahead(self, by: Duration) -> Self {
         let clock = AdjustableClock::default();
         clock.set_forward(by);
         self.clock(Arc::new(clock))
     }
 
-    /// File operations that the test can make fail.
+    /// Gives the broker a disk whose file operations the test can make fail.
     pub fn disk(mut self, disk: Arc<dyn Disk>) -> Self {
         self.disk = disk;
         self
@@ -169,8 +170,8 @@ impl<'a> TestBrokerBuilder<'a> {
     }
 }
 
-/// The end of the log after the master has appended the state records that are due. It stays until
-/// the next request, unlike `MessageStore::written_offset`.
+/// Returns the end of the log after the master has appended the state records that are due. Unlike
+/// `MessageStore::written_offset`, this value does not change until the next request.
 pub fn settled_log_end(broker: &Broker) -> u64 {
     broker.state.state_log.tick();
     broker.state.store.appended_offset()

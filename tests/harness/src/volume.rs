@@ -1,4 +1,4 @@
-//! A volume that may lose what was not synced.
+//! A simulated volume that may lose writes that were not synced.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -18,10 +18,10 @@ use store::{Disk, DiskUsage, RealDisk};
 const SECTOR_BYTES: u64 = 512;
 const DISK_BYTES: u64 = 100 << 20;
 
-/// Keeps what each write has replaced until the file is synced.
+/// A disk that remembers the content that each write has overwritten, until the file is synced.
 #[derive(Default)]
 pub struct SimulatedDisk {
-    /// By inode number.
+    /// The files with unsynced writes, by inode number.
     unsynced: Mutex<HashMap<u64, UnsyncedFile>>,
     writes: AtomicU64,
     reads_fail: AtomicBool,
@@ -34,7 +34,8 @@ pub struct SimulatedDisk {
 
 struct UnsyncedFile {
     file: File,
-    /// Position and former content of the sectors that were written, and the number of the write.
+    /// For each sector that was written: its position, its previous content, and the sequence
+    /// number of the write.
     replaced: Vec<(u64, Vec<u8>, u64)>,
 }
 
@@ -49,7 +50,7 @@ impl Disk for SimulatedDisk {
 
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
         let mut before = vec![0; buffers.iter().map(|buffer| buffer.len()).sum()];
-        // Bytes behind the end of the file count as zeros.
+        // Bytes past the end of the file count as zeros.
         let _ = file.read_at(&mut before, position)?;
         let mut unsynced = self.unsynced.lock();
         let known = unsynced
@@ -75,7 +76,7 @@ impl Disk for SimulatedDisk {
 
     fn sync_data(&self, file: &File) -> io::Result<()> {
         let inode = file.metadata()?.ino();
-        // What is written during the sync is not covered by it.
+        // A sync does not cover writes that happen while it runs.
         let writes = self.writes.load(Ordering::Relaxed);
         if let latency @ 1.. = self.sync_latency_ms.load(Ordering::Relaxed) {
             runtime::thread::sleep(Duration::from_millis(latency));
@@ -126,7 +127,7 @@ impl Volume {
         }
     }
 
-    /// Lets other files fill the disk up to here.
+    /// Simulates other files that fill the disk to this percentage.
     pub fn set_used_percent(&self, percent: u64) {
         self.disk.used_percent.store(percent, Ordering::Relaxed);
     }
@@ -149,7 +150,7 @@ impl Volume {
         fs::rename(self.root.with_added_extension("snapshot"), &self.root).unwrap();
     }
 
-    /// Lets each sync of a file block its thread for this long.
+    /// Makes each file sync block its thread for this many milliseconds.
     pub fn set_sync_latency_ms(&self, latency: u64) {
         self.disk.sync_latency_ms.store(latency, Ordering::Relaxed);
     }
@@ -167,11 +168,13 @@ impl Volume {
         self.disk.used_percent.load(Ordering::Relaxed)
     }
 
-    /// Takes back the last unsynced writes of each file, and lets the next start see another boot.
-    /// Files that the store does not write through its [`Disk`] keep their content.
+    /// Simulates a power cut: reverts a random number of the latest unsynced writes of each file,
+    /// and makes the next start see a different boot id. Files that the store does not write
+    /// through its [`Disk`] keep their content.
     pub fn cut_power(&self, seed: u64) {
         for (_, UnsyncedFile { file, replaced }) in self.disk.unsynced.lock().drain() {
-            // The order of the files differs from run to run, so each has its own generator.
+            // Give each file its own generator, because the order of the files differs from run to
+            // run.
             let first = replaced.first().map_or(0, |(at, ..)| *at);
             let mut rng = Rng::with_seed(seed ^ first ^ (replaced.len() as u64) << 32);
             for (at, before, _) in replaced[rng.usize(..=replaced.len())..].iter().rev() {
@@ -179,7 +182,7 @@ impl Volume {
             }
         }
 
-        // A store that was cut off in its first start lacks some files.
+        // Ignore errors, because a store that lost power during its first start lacks some files.
         let _ = fs::remove_file(self.root.join("flushed"));
         fs::create_dir_all(&self.root).unwrap();
         fs::write(self.root.join("abort"), b"1").unwrap();

@@ -12,7 +12,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub trait PollOutcome {
     type Value;
 
-    /// The value, or what to report if this was the last attempt.
+    /// Returns the value if the condition holds, and otherwise the text to report if the wait times
+    /// out.
     fn into_result(self) -> Result<Self::Value, impl Display>;
 }
 
@@ -69,7 +70,8 @@ pub fn eventually_blocking<O: PollOutcome>(
     }
 }
 
-/// The pause grows with the wait, so that a long wait leaves the cores to the servers.
+/// Returns the pause before the next poll. It grows with the time already waited, so that a long
+/// wait leaves the cores to the servers.
 fn next_pause(start: Instant, what: &str, last: &dyn Display) -> Duration {
     let waited = start.elapsed();
     assert!(waited < TIMEOUT, "timed out: {what}; last result: {last}");

@@ -13,7 +13,7 @@ use super::source::{Module, defined_name, example_crate, is_punct, is_word, stri
 
 /// One leaf of a `use` declaration.
 struct Import {
-    /// The name that it binds, or `*`.
+    /// The name that the import binds, or `*`.
     name: String,
     path: Vec<String>,
     is_reexport: bool,
@@ -145,7 +145,8 @@ impl<'a> Resolver<'a> {
         })
     }
 
-    /// A function and a module can have the same name. The last segment means the function.
+    /// Looks up a name in a module. If a function and a module have the same name, the last segment
+    /// of a path means the function.
     fn lookup(&mut self, module: &'a Module, name: &'a str, is_last: bool) -> Option<Target<'a>> {
         let child = self.module(&[&module.path[..], &[name.to_owned()]].concat());
         if self.lookups.contains(&(&module.path[..], name)) {
@@ -198,7 +199,7 @@ impl IgnoredUses {
     pub(super) const ALL: [Self; 2] = [Self::OfAncestors, Self::OfDescendants];
 }
 
-/// For each file or module: those that it uses, and by which paths.
+/// For each file or module, the files or modules that it uses, and the paths by which it uses them.
 #[derive(Default)]
 pub(super) struct ImportGraph {
     edges: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
@@ -252,7 +253,8 @@ impl ImportGraph {
             }
 
             for path in &scope.paths {
-                // A word that leads to a module is a variable of the same name, or a visibility.
+                // Count only items: a word that resolves to a module is a variable of the same
+                // name, or a visibility.
                 if let Some(target) = resolver.resolve(module, path)
                     && target.is_item
                 {

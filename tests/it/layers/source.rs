@@ -12,7 +12,7 @@ pub(crate) struct Module {
     /// `["a", "b"]` for `crate::a::b`.
     pub(crate) path: Vec<String>,
     pub(super) file: PathBuf,
-    /// Its code, without child modules and without anything under `#[cfg(test)]`.
+    /// The module's code, without child modules and without anything under `#[cfg(test)]`.
     pub(crate) tokens: Vec<TokenTree>,
 }
 
@@ -87,7 +87,7 @@ impl CrateReader<'_> {
                         }
                         self.add_module(child, &file, tokens_of(&file));
                     }
-                    // Keeps the module's `pub` apart from the next item.
+                    // Keep this token, so that the module's `pub` does not attach to the next item.
                     own.push(token.clone());
                     rest = tail;
                 }
@@ -111,7 +111,7 @@ fn is_test_only(attribute: &TokenTree) -> bool {
     text == "[cfg(test)]" || text.starts_with("[cfg(all(test,")
 }
 
-/// What follows the first item, statement, field or variant of `tokens`.
+/// Returns the tokens after the first item, statement, field or variant of `tokens`.
 fn skip_item(tokens: &[TokenTree]) -> &[TokenTree] {
     let mut is_item = false;
     let end = tokens.iter().position(|token| {
@@ -130,14 +130,14 @@ fn is_item_keyword(token: &TokenTree) -> bool {
 /// The name of the item that is defined by the last two of `tokens`, such as `fn name`.
 pub(super) fn defined_name(tokens: &[TokenTree]) -> Option<String> {
     match tokens {
-        // `&'static T` and `*const T`
+        // In `&'static T` and `*const T`, the keyword does not start an item.
         [.., sign, _, _] if is_punct(sign, '\'') || is_punct(sign, '*') => None,
         [.., keyword, TokenTree::Ident(name)] if is_item_keyword(keyword) => Some(name.to_string()),
         _ => None,
     }
 }
 
-/// What follows the `::` with which `tokens` begin.
+/// Returns the tokens after a leading `::`, if `tokens` begin with one.
 pub(super) fn strip_path_separator(tokens: &[TokenTree]) -> Option<&[TokenTree]> {
     let [TokenTree::Punct(first), second, rest @ ..] = tokens else {
         return None;

@@ -41,7 +41,7 @@ fn scan(tokens: &[TokenTree], mut item: String) -> Vec<String> {
     found
 }
 
-/// `E`, if `tokens` begin with `<T, E>` or `::<T, E>`.
+/// Returns the type `E`, if `tokens` begin with `<T, E>` or `::<T, E>`.
 fn second_type_argument(tokens: &[TokenTree]) -> Option<&[TokenTree]> {
     let mut depth = 0;
     let mut start = None;

@@ -1,5 +1,6 @@
-//! The floor for gRPC clients: one thread with the HTTP/2 library of our broker, and one `pwrite` for
-//! each message. It keeps no leases, so an acknowledgement is only answered.
+//! The minimal server (the "floor") for gRPC clients. It has one thread, uses the same HTTP/2
+//! library as our broker, and makes one `pwrite` per message. It keeps no leases, so it responds to
+//! acknowledgements without processing them.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -20,7 +21,7 @@ use prost::Message as _;
 use tokio::net::TcpListener;
 use tokio::task::{LocalSet, spawn_local};
 
-/// Bytes in front of each message of a call.
+/// The length of the prefix before each gRPC message.
 const PREFIX: usize = 5;
 const WINDOW: u32 = 4 << 20;
 
@@ -33,7 +34,7 @@ struct FloorSubscription {
 
 struct GrpcFloorBroker {
     log: File,
-    /// By topic, then by group.
+    /// The subscriptions, by topic and then by consumer group.
     subscriptions: HashMap<String, HashMap<String, FloorSubscription>>,
 }
 

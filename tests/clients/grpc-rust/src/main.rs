@@ -1,4 +1,5 @@
-//! What users of the 5.x client for Rust do. Arguments: the brokers, each as HOST:PORT:GRPCPORT.
+//! Typical uses of the 5.x client for Rust. The arguments are the brokers, each as
+//! HOST:PORT:GRPCPORT.
 //!
 //! Prints PASS or FAIL for each scenario, and at the end "N passed, N failed".
 
@@ -26,7 +27,7 @@ fn now() -> Duration {
         .unwrap_or_default()
 }
 
-/// Makes a topic on every broker, with the request that mqadmin sends.
+/// Creates a topic on every broker, with the request that mqadmin sends.
 fn create(name: &str, kind: &str) -> Outcome<String> {
     let topic = format!("T_{}_rust_{name}", std::process::id());
     let header = format!(
@@ -74,7 +75,7 @@ fn options() -> ClientOption {
     if !has_default_timeouts() {
         options.set_timeout(Duration::from_secs(30));
     }
-    // A receive asks one queue, which may be empty for ever.
+    // Keep polls short, because a receive asks only one queue, which may stay empty forever.
     options.set_long_polling_timeout(Duration::from_secs(2));
     options
 }
@@ -157,7 +158,7 @@ async fn simple() -> Outcome {
     )
 }
 
-/// Only this client sends several messages in one request.
+/// Tests batches. The Rust client is the only one that sends several messages in one request.
 async fn batch() -> Outcome {
     let topic = create("batch", "NORMAL")?;
     let producer = producer(&topic).await?;
@@ -256,7 +257,7 @@ async fn transactions() -> Outcome {
     Ok(producer.shutdown().await?)
 }
 
-/// Runs a scenario, and prints its result. True if it failed.
+/// Runs a scenario and prints its result. Returns whether it failed.
 async fn run(name: &str, scenario: impl Future<Output = Outcome>) -> bool {
     let began = Instant::now();
     let outcome = scenario.await;

@@ -1,4 +1,5 @@
-//! The log of a history. Each line begins with the simulated time, in ms, and the host.
+//! The log of a simulation run (a "history"). Each line begins with the simulated time, in ms, and
+//! the host.
 
 use std::cell::RefCell;
 use std::fmt::{self, Write as _};
@@ -16,7 +17,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 pub(super) static STEP_MS: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// Empty between the steps of hosts.
+    /// The name of the host that is running. It is empty between the steps of hosts.
     static CURRENT_HOST: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
@@ -37,8 +38,9 @@ pub(super) fn init() {
     HostSubscriber { events }.init();
 }
 
-/// Passes events on, and keeps nothing of spans but the name of the host. `turmoil` creates a span
-/// for each host in each tick, and storing these is a large part of the cost of an idle tick.
+/// A subscriber that forwards events, and keeps only the host's name from spans. `turmoil` creates
+/// a span for each host in each tick, and storing these spans would be a large part of the cost of
+/// an idle tick.
 struct HostSubscriber<S> {
     events: S,
 }

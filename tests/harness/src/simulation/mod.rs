@@ -12,15 +12,17 @@ use runtime::task::Handle;
 
 #[cfg(target_os = "linux")]
 pub use self::runner::replay_seeds;
-pub use self::runner::{run_seeds, selected_seeds, step};
+pub use self::runner::{run_seeds, step};
 pub use self::server::SimulatedServer;
+pub use seeds::selected_seeds;
 
-/// Real files are younger, so none expires by itself.
+/// The Unix time at which a simulation starts. Real files have later timestamps, so none of them
+/// expires by itself.
 const EPOCH: Duration = Duration::from_secs(1_000_000_000);
-/// Unread writes of a connection before its sender has to wait.
+/// The number of unread writes that a connection buffers before its sender has to wait.
 const TCP_CAPACITY: usize = 4_096;
 const LOOPBACK_LATENCY: Duration = Duration::from_millis(2);
-/// Only a test that waits for ever takes this much simulated time.
+/// The limit of a test's simulated time. Only a test that hangs reaches it.
 const TEST_LIMIT: Duration = Duration::from_secs(600);
 
 /// A simulation without hosts, in which a message takes about one `tick`.
@@ -40,7 +42,7 @@ pub fn run_on_one_host(seed: u64, test: fn() -> std::pin::Pin<Box<dyn Future<Out
     let mut sim = new(seed, LOOPBACK_LATENCY);
     let process = Host::new(&mut sim, Ipv4Addr::new(10, 0, 0, 1).into()).start_process();
     let test = process.spawn(async move {
-        // Timer messages are due at whole seconds.
+        // Start at a random point within a second, because timer messages are due at whole seconds.
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..1_000))).await;
         Handle::current().block_on(test());
     });
@@ -50,9 +52,9 @@ pub fn run_on_one_host(seed: u64, test: fn() -> std::pin::Pin<Box<dyn Future<Out
     }
 }
 
-/// `#[apply(simulated_test!)]` takes the place of `#[tokio::test]`. The test and the servers that it
-/// starts on loopback then run on simulated time, and the same way every time. It must take its
-/// tasks, sockets and wall clock from `runtime`. `SIMULATION_SEEDS=from..to` tries other schedules.
+/// `#[apply(simulated_test!)]` replaces `#[tokio::test]`. The test and the servers that it starts
+/// on loopback then run deterministically on simulated time. The test must take its tasks, sockets
+/// and wall clock from `runtime`. `SIMULATION_SEEDS=from..to` tries other schedules.
 #[macro_export]
 macro_rules! simulated_test {
     ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {

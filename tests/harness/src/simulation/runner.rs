@@ -1,5 +1,6 @@
-//! Runs each history in a process of its own. Counters and hash keys then begin with the same
-//! values, a panic of any task ends the history, and what killed servers have leaked is freed.
+//! Runs each history (one simulation run) in a process of its own. That way counters and hash keys
+//! always start with the same values, a panic in any task ends the history, and whatever killed
+//! servers have leaked is freed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +16,7 @@ use super::log::{self, STEP_MS};
 use crate::environment::CHILD_SEED;
 
 const PASSED: &str = "the history has passed";
-/// Killed servers keep their files open.
+/// The limit on open files. It is high, because killed servers keep their files open.
 const MAX_OPEN_FILES: u64 = 10_240;
 
 /// Whether this process runs a history.
@@ -30,11 +31,11 @@ static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -> isize {
     if !IS_SEEDED.load(Ordering::Relaxed) {
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller guarantees that `buffer` is valid for writes of `length` bytes.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) } as isize;
     }
     for at in 0..length {
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller guarantees that `buffer` is valid for writes of `length` bytes.
         unsafe { buffer.add(at).write(fastrand::u8(..)) };
     }
     length.cast_signed()
@@ -46,15 +47,8 @@ pub fn step(sim: &mut turmoil::Sim<'_>) {
     STEP_MS.store(sim.elapsed().as_millis() as u64, Ordering::Relaxed);
 }
 
-/// The seeds of `SIMULATION_SEEDS=from..to`, if that is set.
-pub fn selected_seeds(default: Range<u64>) -> Range<u64> {
-    env::var("SIMULATION_SEEDS").map_or(default, |text| {
-        let (from, to) = text.split_once("..").unwrap();
-        from.parse().unwrap()..to.parse().unwrap()
-    })
-}
-
-/// Fails with the log of the first seed that fails, and the reasons of all.
+/// Runs `history` with each seed. If any seeds fail, it panics with the log of the first one and
+/// the failure reasons of all.
 pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
     let test = enter(history);
     let seeds = Mutex::new(seeds);
@@ -79,8 +73,8 @@ pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
         for (seed, log) in &failures {
             println!("seed {seed}: {}", log.lines().last().unwrap_or_default());
         }
-        let next = seed + 1;
-        panic!("SIMULATION_SEEDS={seed}..{next} cargo test --workspace {test}");
+        let assignment = seeds::replay_assignment(*seed);
+        panic!("{assignment} cargo test --workspace {test}");
     }
 }
 
@@ -124,7 +118,7 @@ fn enter(history: fn(u64)) -> String {
     setrlimit(Resource::Nofile, limit).unwrap();
     IS_SEEDED.store(true, Ordering::Relaxed);
 
-    // A new thread has not drawn its hash keys yet.
+    // Use a new thread, because it has not drawn its random hash keys yet.
     thread::spawn(move || {
         fastrand::seed(seed);
         log::init();

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 
-/// Dropping it kills the process.
+/// A server in a simulated process. Dropping it kills the process.
 pub struct SimulatedServer {
     process: Process,
     sigterm: Arc<Notify>,
@@ -17,8 +17,9 @@ pub struct SimulatedServer {
 }
 
 impl SimulatedServer {
-    /// Blocks until `start` has returned what to do after `SIGTERM`. Connections of the server to
-    /// the first address of a pair in `proxies` go to the second.
+    /// Starts a server, and blocks until `start` has returned the function to run on `SIGTERM`. For
+    /// each pair in `proxies`, the server's connections to the first address are redirected to the
+    /// second.
     pub fn start<F: Future<Output = ()> + Send>(
         proxies: &[(SocketAddr, SocketAddr)],
         start: impl Future<Output = impl FnOnce() -> F + Send> + Send + 'static,
@@ -56,7 +57,7 @@ impl SimulatedServer {
         }
     }
 
-    /// Whether it has shut down.
+    /// Returns whether the server has shut down.
     pub fn has_ended(&self) -> bool {
         self.main.is_finished()
     }
@@ -65,7 +66,7 @@ impl SimulatedServer {
 impl Drop for SimulatedServer {
     fn drop(&mut self) {
         self.process.kill();
-        // The host closes the sockets meanwhile.
+        // Yield, so that the simulated host closes the process's sockets.
         runtime::thread::yield_now();
     }
 }
